@@ -17,6 +17,7 @@ from django.core import checks
 from django.utils.module_loading import import_string
 
 from groupqueue import conf, handlers, registry, transport
+from groupqueue.common.system import system
 from groupqueue.core.payload_types import PayloadMismatch
 from groupqueue.core.periodic_schedules import tick_payload
 from groupqueue.core.problem_ids import PROBLEM_IDS
@@ -57,7 +58,7 @@ def check_settings(**_kwargs: Any) -> Messages:
 
 @checks.register(TAG)
 def check_connections(**_kwargs: Any) -> Messages:
-    """Check for an unusable CONNECTION (E002 to E007) or a relative embedded path (W002)."""
+    """Check for an unusable CONNECTION (E002 to E007, W018) or a relative embedded path (W002)."""
     messages: Messages = []
     for config in _get_configs():
         # A callable can't be checked without calling it.
@@ -392,6 +393,13 @@ def _is_django_redis(backend: str) -> bool:
 
 
 def _check_embedded(path: str, url: str) -> Iterator[checks.CheckMessage]:
+    if not system.HAS_EMBEDDED_SERVER:  # Not an error, as tests and the rest of the site work.
+        yield checks.Warning(
+            f"{path}: {embedded.UNSUPPORTED}",
+            hint=f"{embedded.UNSUPPORTED_HINT}.",
+            id=f"{TAG}.W018",
+        )
+        return
     try:
         directory = embedded.parse_embedded_url(url)
         embedded.server_binary()

@@ -5,7 +5,7 @@ still matches the ACL pattern `~gq:*`, and its timestamp lets later runs delete 
 
 A run has a name such as `test-1798124916-5f3a9c01`, stored in the environment so that subprocesses
 inherit it. The pytest plugin imports this module in every project, so it must not import Django
-or any other part of groupqueue.
+or any other part of groupqueue but `system`.
 """
 
 from __future__ import annotations
@@ -19,8 +19,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-if sys.platform != "win32":
-    import fcntl
+from groupqueue.common.system import system
 
 VARIABLE = "GROUPQUEUE_TEST_RUN"
 """The environment variable that holds the run's name. An empty value disables isolation."""
@@ -39,6 +38,7 @@ _run_name: str | None = None
 _worker_id = ""
 _main_pid = 0
 _servers: set[str] = set()
+_run_file_fds: list[int] = []
 
 
 def current() -> str:
@@ -101,7 +101,7 @@ def is_finished_run(name: str) -> bool:
     if f"{name}-".startswith(f"{current()}-") or time.time() - int(match[1]) > MAX_RUN_SECONDS:
         return True
     with contextlib.suppress(OSError), _get_run_file(name).open() as run_file:
-        return _lock(run_file.fileno(), exclusive=True)
+        return system.lock_file(run_file.fileno(), exclusive=True)
     return False
 
 
@@ -112,20 +112,24 @@ def record_server(server: str) -> None:
         with contextlib.suppress(OSError):
             fd = os.open(_get_run_file(), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
             os.write(fd, f"{server}\n".encode())
-            # The file stays open, and therefore locked, until this process exits.
-            _lock(fd, exclusive=False)
+            # The file stays open, and therefore locked, until the run ends.
+            _run_file_fds.append(fd)
+            system.lock_file(fd, exclusive=False)
 
 
 def recorded_servers() -> set[str]:
     """Return the servers recorded by any process of the run."""
     with contextlib.suppress(OSError):
-        return set(_get_run_file().read_text().splitlines())
+        return set(_get_run_file().read_text("utf-8").splitlines())
     return set()
 
 
 def clear_recorded_servers() -> None:
     """Clear the recorded servers and delete the run file."""
     _servers.clear()
+    with contextlib.suppress(OSError):
+        while _run_file_fds:  # Windows can't delete a file that is open.
+            os.close(_run_file_fds.pop())
     with contextlib.suppress(OSError):
         _get_run_file().unlink()
 
@@ -144,17 +148,6 @@ def _get_run_name() -> str | None:
     value = os.environ.get(VARIABLE, _run_name)
     _run_name = value if not value or _RUN_NAME.match(value) else None
     return _run_name
-
-
-def _lock(fd: int, *, exclusive: bool) -> bool:
-    """Lock a run file and return True. On Windows, do nothing and return False.
-
-    Raise OSError if `exclusive` is true and the file is already locked.
-    """
-    if sys.platform == "win32":
-        return False
-    fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB if exclusive else fcntl.LOCK_SH)
-    return True
 
 
 def _get_run_file(name: str = "") -> Path:

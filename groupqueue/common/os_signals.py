@@ -1,4 +1,4 @@
-"""Install and restore a worker's handlers for SIGTERM, SIGINT and SIGHUP."""
+"""Install and restore a worker's handlers for the signals that stop it."""
 
 from __future__ import annotations
 
@@ -11,16 +11,11 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from groupqueue.common.system import system
+
 SignalHandler = Callable[..., Any]
 
 _installed: dict[signal.Signals, SignalHandler] = {}
-
-
-def get_stop_signals() -> list[signal.Signals]:
-    """Return the signals that stop a worker."""
-    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # For example, under nohup.
-        return [signal.SIGTERM, signal.SIGINT]
-    return [signal.SIGTERM, signal.SIGINT, signal.SIGHUP]
 
 
 @contextlib.contextmanager
@@ -34,14 +29,12 @@ def handle_signals(callback: SignalHandler, *, wakeup_fd: int = -1) -> Iterator[
     if not _is_main_thread():
         yield  # The host program owns the main thread and its signals.
         return
-    previous = {signum: signal.signal(signum, callback) for signum in get_stop_signals()}
+    previous = {signum: signal.signal(signum, callback) for signum in system.get_stop_signals()}
     previous_fd = signal.set_wakeup_fd(wakeup_fd, warn_on_full_buffer=False)
-    # The parent process may have blocked these signals.
-    previous_mask = signal.pthread_sigmask(signal.SIG_UNBLOCK, get_stop_signals())
     try:
-        yield
+        with system.unblock_signals(system.get_stop_signals()):
+            yield
     finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
         signal.set_wakeup_fd(previous_fd)
         for signum, handler in previous.items():
             signal.signal(signum, handler)
@@ -53,13 +46,13 @@ def handle_signals_until_exit(callback: SignalHandler) -> None:
     Shutdown can be slow, and there is nothing left to stop by then.
     """
     if _is_main_thread():
-        for signum in get_stop_signals():
+        for signum in system.get_stop_signals():
             signal.signal(signum, callback)
         atexit.register(_ignore_signals)
 
 
 def _ignore_signals() -> None:
-    for signum in get_stop_signals():
+    for signum in system.get_stop_signals():
         signal.signal(signum, signal.SIG_IGN)
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import getpass
-import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -12,6 +11,7 @@ from typing import Any
 from django.core.management.base import CommandParser
 
 from groupqueue.actions.base import ActionContext, ActionResult
+from groupqueue.common.system import system
 from groupqueue.core.inspection.partial_reads import describe_skipped, skipped_to_dict
 from groupqueue.queues import Queue
 
@@ -111,8 +111,8 @@ def get_action_context(queue: Queue, name: str, reason: str = "") -> ActionConte
     """Return an `ActionContext` that names the operating system user as the operator."""
     try:
         user = getpass.getuser()
-    except (KeyError, OSError):  # The user in a container may have no name.
-        user = str(os.getuid())
+    except (ImportError, KeyError, OSError):  # The user in a container may have no name.
+        user = system.get_user_id()
     return ActionContext(queue=queue, name=name, user=user, source="command line", reason=reason)
 
 

@@ -44,6 +44,12 @@ def escape_output(text: str) -> str:
     return "\n".join(map(printable, text.split("\n")))
 
 
+def escape_for_stream(text: str, stream: Any) -> str:
+    """Also escape the characters that the stream's encoding lacks, as in a pipe on Windows."""
+    encoding = getattr(stream, "encoding", None) or "utf-8"
+    return escape_output(text).encode(encoding, "backslashreplace").decode(encoding)
+
+
 @contextlib.contextmanager
 def escaped_errors() -> Iterator[None]:
     """Escape the message of a CommandError, which Django prints unchanged."""

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import functools
-import importlib.util
 from typing import TYPE_CHECKING
 
 from groupqueue.common.compat import RENAMES
-from groupqueue.exceptions import ConfigurationError
 from groupqueue.testing.capture import PublishedMessage, PublishedMessages, capture_published
 from groupqueue.testing.inline_worker import (
     Failure,
@@ -16,9 +13,10 @@ from groupqueue.testing.inline_worker import (
     arun_until_empty,
     run_until_empty,
 )
+from groupqueue.transport.connections import in_memory_client
 
 if TYPE_CHECKING:
-    from fakeredis import FakeRedis, FakeServer
+    from fakeredis import FakeRedis
 
 __all__ = [
     "Failure",
@@ -45,10 +43,7 @@ def fake_redis() -> FakeRedis:
     Raises:
         ConfigurationError: If fakeredis or lupa (its Lua runtime) is not installed.
     """
-    server = _fake_server()
-    from fakeredis import FakeRedis  # noqa: PLC0415 - optional dependency
-
-    return FakeRedis(server=server, host="in-memory")
+    return in_memory_client()
 
 
 def reset_fake_redis() -> None:
@@ -58,16 +53,3 @@ def reset_fake_redis() -> None:
         ConfigurationError: If fakeredis or lupa is not installed.
     """
     fake_redis().flushall()
-
-
-@functools.cache
-def _fake_server() -> FakeServer:
-    missing = [name for name in ("fakeredis", "lupa") if importlib.util.find_spec(name) is None]
-    if missing:
-        raise ConfigurationError(
-            f"groupqueue.testing.fake_redis requires {' and '.join(missing)}: pip install"
-            " 'groupqueue[testing]'"
-        )
-    from fakeredis import FakeServer  # noqa: PLC0415 - optional dependency
-
-    return FakeServer()

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import importlib.util
 import re
 import threading
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import redis
 import redis.asyncio
@@ -17,6 +18,7 @@ from django.utils.module_loading import import_string
 
 from groupqueue import conf
 from groupqueue.common import fork_safety, key_prefix_for_tests
+from groupqueue.common.system import system
 from groupqueue.exceptions import ConfigurationError, GroupQueueError
 from groupqueue.transport.async_redis import AsyncRedisTransport
 from groupqueue.transport.driver.client_cloning import has_sentinels, is_fake
@@ -35,6 +37,9 @@ from groupqueue.transport.error_translation import DRIVER_ERRORS, translate_disc
 from groupqueue.transport.redaction import redact_error
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.transport.urls import CLUSTER_SCHEMES, SCHEMES, validate_url
+
+if TYPE_CHECKING:
+    from fakeredis import FakeRedis, FakeServer
 
 _EMBEDDED_SCHEME = "embedded://"
 _DATABASE_NUMBER = re.compile(r"(/|\?db=)\d+(?= |$)")
@@ -204,6 +209,14 @@ def check_url(url: str, path: str) -> None:
         from_url(url, path)
 
 
+def in_memory_client() -> FakeRedis:
+    """Return a client for this process's in-memory server, which is only for tests."""
+    server = _fake_server()
+    from fakeredis import FakeRedis  # noqa: PLC0415 - optional dependency
+
+    return FakeRedis(server=server, host="in-memory")
+
+
 def _share_connections(
     queue: str, transport: RedisTransport, others: Mapping[str, RedisTransport]
 ) -> None:
@@ -303,6 +316,8 @@ def _new_client(config: conf.QueueConfig) -> redis.Redis | Cluster:
                     " with DEBUG off: use a Redis server's URL. If your settings read it from an"
                     " environment variable such as REDIS_URL, set that variable"
                 )
+            if is_test and not system.HAS_EMBEDDED_SERVER:
+                return in_memory_client()
             return embedded_client(parse_embedded_url(connection))
         if connection.startswith(SCHEMES):
             return from_url(connection, path)
@@ -352,6 +367,19 @@ def _from_django_redis(alias: str, path: str) -> redis.Redis:
         raise ConfigurationError(
             f"CACHES[{alias!r}], used by {path}, is misconfigured: {redact_error(error)}"
         ) from None
+
+
+@functools.cache
+def _fake_server() -> FakeServer:
+    missing = [name for name in ("fakeredis", "lupa") if importlib.util.find_spec(name) is None]
+    if missing:
+        raise ConfigurationError(
+            f"groupqueue.testing.fake_redis requires {' and '.join(missing)}: pip install"
+            " 'groupqueue[testing]'"
+        )
+    from fakeredis import FakeServer  # noqa: PLC0415 - optional dependency
+
+    return FakeServer()
 
 
 def _get_lock() -> threading.Lock:

@@ -16,12 +16,9 @@ from __future__ import annotations
 
 import contextlib
 import enum
-import faulthandler
 import math
 import mmap
 import os
-import resource
-import signal
 import struct
 import tempfile
 import time
@@ -29,8 +26,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import IO, NamedTuple
 
-DUMP_SIGNAL = signal.SIGVTALRM
-"""Makes a process append the stacks of its threads to the board's file."""
+from groupqueue.common.system import system
+
 MAX_DUMP_BYTES = 1 << 20
 
 NO_FILE = -1
@@ -118,10 +115,7 @@ class Board:
     @classmethod
     def create(cls) -> Board:
         """Create an empty board for a new process. It is private if no file can be created."""
-        size = _MAX_BYTES
-        file_size_limit, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
-        if file_size_limit >= 0:  # A negative value means that there is no limit.
-            size = min(size, file_size_limit - MAX_DUMP_BYTES)
+        size = min(_MAX_BYTES, system.get_max_mapped_bytes() - MAX_DUMP_BYTES)
         if size < _MIN_BYTES:
             return cls()
         for open_file in _FILE_OPENERS:
@@ -142,10 +136,10 @@ class Board:
     # In the worker process ------------------------------------------------------------------
 
     def enable_dumps(self) -> None:
-        """Respond to DUMP_SIGNAL, even if a handler holds the GIL."""
+        """Respond to requests for a dump, even if a handler holds the GIL."""
         if self.fd != NO_FILE:
             os.lseek(self.fd, len(self._memory), os.SEEK_SET)
-            faulthandler.register(DUMP_SIGNAL, self.fd)
+            system.enable_stack_dumps(self.fd)
 
     def pulse(self) -> None:
         """Show that the process can still run Python code."""
@@ -237,5 +231,5 @@ class Board:
         return entries
 
     def read_dump(self) -> str:
-        """Return the stacks that the process wrote in response to DUMP_SIGNAL."""
+        """Return the stacks that the process wrote on request."""
         return os.pread(self.fd, MAX_DUMP_BYTES, len(self._memory)).decode(errors="replace")

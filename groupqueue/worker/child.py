@@ -38,8 +38,9 @@ def main() -> int:
     # The supervisor forwards Ctrl-C, and started this process with SIGINT blocked. Don't use
     # SIG_IGN: subprocesses of handlers would inherit it and ignore Ctrl-C.
     signal.signal(signal.SIGINT, lambda *_: None)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
-    os.register_at_fork(after_in_child=reset_signal_handlers)
+    if os.name == "posix":  # `common.system` can't be imported until the import path is known.
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
+    _register_fork_hook()
     command_fd = detach_stdin()
     startup_json = _read_line(command_fd)
     if not startup_json:
@@ -98,15 +99,18 @@ def is_worker_process() -> bool:
 
 def work() -> int:
     """Run the worker process and return the exit code. Django must already be set up."""
+    from groupqueue.common.system import system  # noqa: PLC0415
     from groupqueue.worker.process import run  # noqa: PLC0415
 
     # Register the hook again in case the project's script called exec().
-    os.register_at_fork(after_in_child=reset_signal_handlers)
+    _register_fork_hook()
     # Subprocesses of handlers must not inherit the variable or the pipes.
     command_fd, report_to, board_fd = map(int, os.environ.pop(WORKER_ENV_VAR).split())
     os.set_inheritable(command_fd, False)
+    report_to = system.import_file(report_to)
     os.set_inheritable(report_to, False)
     if board_fd != _NO_BOARD:
+        board_fd = system.import_file(board_fd)
         os.set_inheritable(board_fd, False)
 
     options_json = _read_line(command_fd)
@@ -137,6 +141,11 @@ def detach_stdin() -> int:
     with open(os.devnull, "rb") as devnull:
         os.dup2(devnull.fileno(), 0)
     return command_fd
+
+
+def _register_fork_hook() -> None:
+    if hasattr(os, "register_at_fork"):  # Not on Windows.
+        os.register_at_fork(after_in_child=reset_signal_handlers)
 
 
 def _read_line(command_fd: int) -> str:

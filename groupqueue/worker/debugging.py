@@ -6,36 +6,24 @@ Standard input is /dev/null except while pdb prompts, so that no other code wait
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import functools
 import logging
 import os
-import signal
 import sys
-import termios
 import threading
 from collections.abc import Iterator
 from types import FrameType
 from typing import Any
 
+from groupqueue.common.system import system
+
 log = logging.getLogger("groupqueue.worker")
 
 _STDIN = 0
-# Positions in the result of tcgetattr().
-_INPUT_MODES = 0
-_LOCAL_MODES = 3
 
 _prompting_threads: set[int] = set()
 """The threads that are at a prompt or are waiting for one."""
 _stdin_lock = threading.Lock()
-
-
-def find_terminal() -> str:
-    """Return the path of the terminal on standard input, or "" if there is none."""
-    try:
-        return os.ttyname(_STDIN)
-    except OSError:
-        return ""
 
 
 def install(terminal: str) -> None:
@@ -59,17 +47,6 @@ def is_active() -> bool:
     return is_attached is not None and bool(is_attached())
 
 
-def restore_terminal() -> None:
-    """Undo readline's changes to the terminal, after a process has exited at a prompt."""
-    if not _is_in_foreground():
-        return
-    with contextlib.suppress(termios.error):
-        modes = termios.tcgetattr(_STDIN)
-        modes[_INPUT_MODES] |= termios.ICRNL
-        modes[_LOCAL_MODES] |= termios.ECHO | termios.ICANON
-        termios.tcsetattr(_STDIN, termios.TCSANOW, modes)
-
-
 def _wrap_pdb(terminal: str) -> None:
     """Wrap pdb's prompt, which covers `breakpoint()`, `set_trace()` and `post_mortem()`."""
     import pdb  # noqa: PLC0415 - slow to import, and not needed without a terminal
@@ -87,8 +64,8 @@ def _wrap_pdb(terminal: str) -> None:
         try:
             if self.stdin is not sys.stdin:  # A remote debugger has its own input.
                 original(self, intro)
-            elif _is_in_foreground():
-                with _take_turn(terminal), _attach_stdin():
+            elif system.is_in_foreground():
+                with _attach_stdin(terminal):
                     original(self, intro)
             else:
                 _log_skipped(self.curframe)
@@ -108,7 +85,7 @@ def _wrap_end_of_input() -> None:
     @functools.wraps(original)
     def handle_end_of_input(self: pdb.Pdb, arg: str) -> bool | None:
         is_remote = self.stdin is not sys.stdin
-        if is_remote or _is_in_foreground():
+        if is_remote or system.is_in_foreground():
             return original(self, arg)
         _log_skipped(self.curframe)
         self.set_continue()
@@ -141,36 +118,14 @@ def _replace_set_trace() -> None:
     vars(pdb).update(set_trace=set_trace, set_trace_async=set_trace_async)
 
 
-def _is_in_foreground() -> bool:
-    try:
-        with open("/dev/tty", "rb", buffering=0) as device:
-            return os.tcgetpgrp(device.fileno()) == os.getpgrp()
-    except OSError:
-        return False
-
-
 @contextlib.contextmanager
-def _take_turn(terminal: str) -> Iterator[None]:
-    """Wait until no other thread or process is prompting."""
-    with _stdin_lock, contextlib.ExitStack() as cleanup:
-        # A lock on /dev/tty would apply to every terminal. After `su`, this path may be unreadable.
-        with contextlib.suppress(OSError):
-            device = cleanup.enter_context(open(terminal, "rb", buffering=0))
-            fcntl.flock(device, fcntl.LOCK_EX)
-        yield
-
-
-@contextlib.contextmanager
-def _attach_stdin() -> Iterator[None]:
-    with contextlib.ExitStack() as cleanup:
-        # If the worker moves to the background, reading must fail instead of suspending it.
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTIN, signal.SIGTTOU})
-        cleanup.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
+def _attach_stdin(terminal: str) -> Iterator[None]:
+    """Wait until no other thread or process is prompting, and read from the terminal."""
+    with _stdin_lock, system.lock_terminal(terminal), contextlib.ExitStack() as cleanup:
         previous_fd = os.dup(_STDIN)
         cleanup.callback(os.close, previous_fd)
         cleanup.callback(os.dup2, previous_fd, _STDIN)
-        with open("/dev/tty", "rb", buffering=0) as device:
-            os.dup2(device.fileno(), _STDIN)
+        os.dup2(cleanup.enter_context(system.open_terminal()), _STDIN)
         yield
 
 

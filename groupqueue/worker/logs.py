@@ -34,6 +34,7 @@ _STOP_REASONS = {
     "asked to": "the supervisor requested a shutdown",
     "SIGTERM": "it received SIGTERM",
     "SIGHUP": "it received SIGHUP",
+    "SIGBREAK": "it received Ctrl-Break",
     "supervisor gone": "the supervisor has exited",
     "pump failed": "the dispatcher raised an unexpected exception",
     "handler overdue": "a handler timed out",

@@ -21,8 +21,9 @@ from typing import TYPE_CHECKING, NoReturn
 from django.apps import apps
 
 from groupqueue import conf, handlers, registry, signals
-from groupqueue.common.os_signals import get_stop_signals, install_signal_handler
+from groupqueue.common.os_signals import install_signal_handler
 from groupqueue.common.service_threads import ServiceThread
+from groupqueue.common.system import system
 from groupqueue.core import calls
 from groupqueue.database.connection_reuse import (
     ReconnectDetector,
@@ -253,7 +254,7 @@ class WorkerProcess:
             # Only queue the signal, because it can interrupt any code.
             self._commands.put(signal.Signals(number).name)
 
-        for signum in get_stop_signals():
+        for signum in system.get_stop_signals():
             if signum != signal.SIGINT:
                 install_signal_handler(signum, queue_signal)
         install_signal_handler(signal.SIGINT, lambda *_: None)  # The supervisor forwards Ctrl-C.
@@ -434,7 +435,7 @@ class WorkerProcess:
                     self._shutdown.force()
                 has_seen_sigterm = True
                 self._shutdown.drain(reason=command)
-            else:  # "SIGHUP" or "supervisor gone".
+            else:  # "SIGHUP", "SIGBREAK" or "supervisor gone".
                 self._shutdown.drain(reason=command)
 
     def _on_unknown_schema(self, queue: str, schema: int | str) -> None:

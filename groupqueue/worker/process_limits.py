@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import resource
 import sys
 import time
 from collections.abc import Callable
 
+from groupqueue.common.system import system
 from groupqueue.worker.lease_table import LeaseTable
 from groupqueue.worker.options import WorkerOptions
 
@@ -34,7 +34,7 @@ class RecyclingLimits:
         self._has_requested_recycle = False
         self._next_check_at = 0.0
         if self._max_bytes:
-            used_bytes = get_resident_bytes()
+            used_bytes = system.get_resident_bytes()
             if used_bytes > self._max_bytes:
                 report({"initial_bytes": used_bytes})
                 self._max_bytes = None  # A replacement process would exceed the limit too.
@@ -54,7 +54,7 @@ class RecyclingLimits:
         if now < self._next_check_at:
             return
         self._next_check_at = now + MEMORY_CHECK_SECONDS
-        used_bytes = get_resident_bytes()
+        used_bytes = system.get_resident_bytes()
         if used_bytes > self._max_bytes:
             self._request_recycle(
                 f"uses {used_bytes / 2**20:.0f}M of memory, which exceeds --max-memory-per-child"
@@ -73,14 +73,3 @@ class RecyclingLimits:
     def _request_recycle(self, reason: str) -> None:
         self._has_requested_recycle = True
         self._report({"recycle": f"{reason} (messages: {self._table.attempted:,})"})
-
-
-def get_resident_bytes() -> int:
-    """Return the resident memory of this process, or its peak on systems without /proc."""
-    try:
-        with open("/proc/self/statm", "rb", buffering=0) as file:
-            _total_pages, resident_pages, *_ = file.read().split()
-        return int(resident_pages) * resource.getpagesize()
-    except OSError:
-        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-        return peak if sys.platform == "darwin" else peak * 1024  # Only macOS reports bytes.

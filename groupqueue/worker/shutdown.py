@@ -23,10 +23,11 @@ from typing import NoReturn
 
 from groupqueue import integrations, signals
 from groupqueue.common.service_threads import ServiceThread, try_start
+from groupqueue.common.system import system
 from groupqueue.core import calls
 from groupqueue.core.settlements import Settlement
 from groupqueue.transport.redis import RedisTransport
-from groupqueue.worker import blame, log_thread, subprocesses, timeouts
+from groupqueue.worker import blame, log_thread, timeouts
 from groupqueue.worker.call import HandlerCall
 from groupqueue.worker.dispatch.dispatcher import Dispatcher
 from groupqueue.worker.execution.database_connections import has_manual_commits
@@ -72,7 +73,7 @@ class Shutdown:
         """Whether the process has been told to stop for a reason other than recycling."""
         self.is_orphaned = False
         """Whether the supervisor has exited."""
-        self.tag = subprocesses.tag_process()
+        self.tag = system.tag_process()
         """Identifies the subprocesses that handlers start, so that they can be killed."""
         self._worker_id = worker_id
         self._timeout_seconds = options.shutdown_timeout
@@ -184,7 +185,7 @@ class Shutdown:
         # because a log handler may write to a subprocess.
         log_thread.call(logging.shutdown)
         if self.is_orphaned:
-            subprocesses.kill_tagged(self.tag, is_own=True)
+            system.kill_tagged(self.tag, is_own=True)
         os._exit(self.exit_code)
 
     def _judge_timeouts(self) -> list[HandlerCall]:

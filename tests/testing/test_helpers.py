@@ -51,7 +51,6 @@ from groupqueue.signals import group_halted, message_dead, message_expired, mess
 from groupqueue.testing import (
     NotEmpty,
     RunResult,
-    _fake_server,
     arun_until_empty,
     capture_published,
     fake_redis,
@@ -60,7 +59,7 @@ from groupqueue.testing import (
     run_until_empty,
 )
 from groupqueue.testing.capture import MessageCriteria, PublishedMessage
-from groupqueue.transport.connections import get_async_transport, get_transport
+from groupqueue.transport.connections import _fake_server, get_async_transport, get_transport
 from groupqueue.transport.diagnostics import preflight
 from support.servers import Server, free_port
 from tests.table_rows import row

@@ -550,7 +550,7 @@ def test_missing_binary_error_suggests_fix(directory, monkeypatch):
             r"install 'groupqueue\[embedded\]'",
         ),
         (embedded.platform, "machine", lambda: "vax", "vax"),
-        (embedded.sys, "platform", "win32", "redis://"),
+        (embedded.system, "HAS_EMBEDDED_SERVER", False, "docker run .* REDIS_URL"),
     ]:
         with monkeypatch.context() as patched:
             patched.setattr(module, name, value)

@@ -14,6 +14,7 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from groupqueue import conf
+from groupqueue.common.system import system
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import (
     ConfigurationError,
@@ -32,7 +33,12 @@ from groupqueue.management.base import (
     Subcommand,
 )
 from groupqueue.management.help_text import HelpFormatter, format_examples, format_overview
-from groupqueue.management.output import escape_output, escaped_errors, redirect_to_devnull
+from groupqueue.management.output import (
+    escape_for_stream,
+    escape_output,
+    escaped_errors,
+    redirect_to_devnull,
+)
 from groupqueue.management.subcommands import doctor
 from groupqueue.management.subcommands.inspection import READ_SUBCOMMANDS
 from groupqueue.management.subcommands.operator_actions import WRITE_SUBCOMMANDS
@@ -111,9 +117,10 @@ class Command(BaseCommand):
         except CommandError as error:  # Django re-raises it with --traceback.
             traceback.print_exc()
             sys.exit(error.returncode)
-        except BrokenPipeError:
-            redirect_to_devnull(sys.stdout)
-        except Exception:
+        except Exception as error:
+            if system.is_broken_pipe(error):
+                redirect_to_devnull(sys.stdout)
+                return
             traceback.print_exc()
             sys.exit(EXIT_INTERNAL_ERROR)
 
@@ -234,9 +241,7 @@ class Command(BaseCommand):
 
     def _write(self, text: str) -> None:
         if text:
-            encoding = getattr(self.stdout, "encoding", None) or "utf-8"
-            encoded = escape_output(text).encode(encoding, "backslashreplace")
-            self.stdout.write(encoded.decode(encoding))
+            self.stdout.write(escape_for_stream(text, self.stdout))
             self.stdout.flush()
 
 

@@ -22,7 +22,7 @@ from groupqueue.exceptions import GroupQueueError
 from groupqueue.handlers import Handler
 from groupqueue.management import arguments
 from groupqueue.management.output import (
-    escape_output,
+    escape_for_stream,
     escaped_errors,
     pluralize,
     redirect_to_devnull,
@@ -202,9 +202,10 @@ class Command(BaseCommand):
     def _run(self, options: WorkerOptions, *, use_reloader: bool) -> None:
         configure_logging(options.verbosity)
         supervisor = Supervisor(options, self._entry_point)
+        listener = None
         if options.http:
             try:
-                probes.serve(str(options.http), supervisor.health)
+                listener = probes.serve(str(options.http), supervisor.health)
             except OSError as error:
                 raise CommandError(f"argument --http: {options.http}: {error.strerror}") from error
         if use_reloader:
@@ -221,6 +222,8 @@ class Command(BaseCommand):
             raise CommandError(str(error)) from error
         self._write(options, format_summary(summary), self.stdout)
         if summary.should_reload:
+            if listener:
+                listener.close()  # On Windows, this process outlives the restart.
             autoreload.restart(self._entry_point)
         if summary.has_permanent_failure:
             raise CommandError(
@@ -243,7 +246,7 @@ class Command(BaseCommand):
                 log.log(level, "%s", line.strip(), extra={"action": "worker_output"})
             return
         try:
-            stream.write(style(escape_output(text)))
+            stream.write(style(escape_for_stream(text, stream)))
             stream.flush()
         except OSError:  # The pipe's reader or the terminal is gone.
             redirect_to_devnull(stream)  # Keep the workers running.

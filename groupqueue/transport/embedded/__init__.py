@@ -25,9 +25,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from groupqueue.common import fork_safety
+from groupqueue.common.system import system
 from groupqueue.exceptions import ConfigurationError, ServerUnavailable
 
-if sys.platform != "win32":
+if system.HAS_EMBEDDED_SERVER:
     from groupqueue.transport.embedded import daemon
 
 SCHEME = "embedded://"
@@ -36,6 +37,11 @@ MAX_SOCKET_PATH_BYTES = 103
 LOCK_TIMEOUT_SECONDS = 90.0
 # Older servers would ignore the data in appendonlydir and start empty.
 MIN_MAJOR_VERSION = 7
+UNSUPPORTED = "on Windows, embedded:// only works in tests"
+UNSUPPORTED_HINT = (
+    "Start a server with `docker run --detach --publish 127.0.0.1:6379:6379 valkey/valkey`, and set"
+    " the REDIS_URL environment variable (or else CONNECTION) to redis://127.0.0.1:6379"
+)
 
 
 def parse_embedded_url(url: str) -> Path:
@@ -63,10 +69,8 @@ def socket_path(directory: Path) -> Path:
 
     The socket is placed in a temporary directory if `directory` is too long for a socket path.
     """
-    if sys.platform == "win32":
-        raise ServerUnavailable(
-            "embedded:// needs Linux or macOS: on Windows set CONNECTION to a redis:// URL"
-        )
+    if not system.HAS_EMBEDDED_SERVER:
+        raise ServerUnavailable(f"{UNSUPPORTED}. {UNSUPPORTED_HINT}")
     directory = directory.expanduser().resolve()
     path = directory / "valkey.sock"
     if len(os.fsencode(path)) <= MAX_SOCKET_PATH_BYTES:

@@ -38,6 +38,8 @@ _IDENTIFY = {
 }
 # Drivers and proxies look for the first keyword, and optimizer hints must be the first comment.
 _STATEMENT_START = re.compile(r"(?:\s*/\*\+.*?\*/)?(?:\s*[A-Za-z]+\b(?:\s*/\*\+.*?\*/)?)?", re.S)
+# A reading of the clock can be this far behind, which is 16 ms on Windows before Python 3.13.
+TICK_SECONDS = time.get_clock_info("monotonic").resolution
 
 
 class Identity(NamedTuple):
@@ -53,7 +55,7 @@ class Identity(NamedTuple):
 
     def overlaps(self, other: Identity) -> bool:
         """Return whether the two ranges have a value in common."""
-        return self.low <= other.high and other.low <= self.high
+        return self.low <= other.high + TICK_SECONDS and other.low <= self.high + TICK_SECONDS
 
 
 class Session(NamedTuple):
@@ -187,7 +189,7 @@ def _ask_driver(connection: Any, driver: Any) -> Identity:
         # With CONN_MAX_AGE = 0, `close_at` is the time at which Django began to connect.
         return Identity(_get_id(connection, driver), connection.close_at, time.monotonic())
     descriptor = getattr(driver, "_sock", driver).fileno()  # PyMySQL has no fileno().
-    with socket.socket(fileno=os.dup(descriptor)) as duplicate:
+    with socket.socket(fileno=socket.dup(descriptor)) as duplicate:
         port = int(duplicate.getsockname()[1])  # The address starts with (host, port).
     return Identity(_get_id(connection, driver), port, port)
 

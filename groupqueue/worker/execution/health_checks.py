@@ -13,6 +13,7 @@ from typing import Any
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
+from groupqueue.common.system import system
 from groupqueue.database import query_timeouts
 from groupqueue.database.connection_patches import replace_health_check
 
@@ -78,9 +79,7 @@ class FastHealthCheck:
             return False
         if session.info.transaction_status != POSTGRESQL_IDLE:
             return False
-        events = select.poll()
-        events.register(session, select.POLLIN)
-        return not events.poll(0)
+        return not system.is_socket_readable(session.fileno())
 
 
 def _would_begin_transaction(session: Any) -> bool:

@@ -22,6 +22,7 @@ from typing import Any, NoReturn
 from django.utils import autoreload
 
 from groupqueue.common.os_signals import handle_signals
+from groupqueue.common.system import system
 from groupqueue.core.exception_chains import get_source_files
 from groupqueue.registry import discover
 from groupqueue.worker.supervisor.original_command_line import (
@@ -38,6 +39,7 @@ def watch(on_change: Callable[[], None]) -> None:
 
     def changed(**_: Any) -> bool:
         on_change()
+        reloader.stop()  # On Windows, this process outlives the restart.
         return True  # Stop the autoreloader from restarting the process itself.
 
     autoreload.file_changed.connect(changed, weak=False)
@@ -87,4 +89,4 @@ def restart(entry_point: EntryPoint | None) -> NoReturn:
     else:
         arguments = autoreload.get_child_arguments()
     os.environ.update(get_startup_environment() or {})
-    os.execv(arguments[0], arguments)  # noqa: S606 - this process's own command line
+    system.replace_process(arguments)

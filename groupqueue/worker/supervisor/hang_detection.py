@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
 import re
 import time
 from collections import defaultdict
 from functools import partial
 from traceback import FrameSummary
 
+from groupqueue.common.system import system
 from groupqueue.worker import blame, log_thread, timeouts, watchdog
-from groupqueue.worker.board import DUMP_SIGNAL, Activity, Board, Entry
+from groupqueue.worker.board import Activity, Board, Entry
 from groupqueue.worker.supervisor.child_process import ChildProcess, Hang
 
 CHECK_SECONDS = 0.5
@@ -107,8 +106,8 @@ def _report_call(
 
 def _request_dump(pid: int, board: Board) -> str:
     """Return the stacks of a process's threads, or "" if it doesn't write them in time."""
-    with contextlib.suppress(OSError):
-        os.kill(pid, DUMP_SIGNAL)
+    if not system.request_stack_dump(pid):
+        return ""
     deadline = time.monotonic() + DUMP_TIMEOUT_SECONDS
     dump = ""
     while time.monotonic() < deadline:

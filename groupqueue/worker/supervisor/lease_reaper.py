@@ -19,6 +19,7 @@ from functools import partial
 from typing import Literal, NamedTuple
 
 from groupqueue import conf
+from groupqueue.common.system import system
 from groupqueue.core import calls
 from groupqueue.core.display_names import split_label
 from groupqueue.core.inspection.running_calls import RunningCall, encode_report
@@ -26,7 +27,7 @@ from groupqueue.core.messages import get_group_name
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.transport.connections import new_transport
 from groupqueue.transport.redis import RedisTransport
-from groupqueue.worker import blame, subprocesses, timeouts
+from groupqueue.worker import blame, timeouts
 from groupqueue.worker.background_threads import ThreadGroup
 from groupqueue.worker.board import Activity, Entry
 from groupqueue.worker.execution import session_termination
@@ -165,7 +166,7 @@ class _DeadProcess:
     def end_work(self) -> None:
         """End the subprocesses, and then the SQL statements, since subprocesses may send more."""
         try:
-            subprocesses.kill_tagged(self._tag)
+            system.kill_tagged(self._tag)
             if self._board:
                 terminator = session_termination.SessionTerminator(self._board, self.worker_id)
                 self._board.close()
@@ -204,7 +205,7 @@ class _DeadProcess:
         """Wait for `end_work`. If it is slow, renew the leases so that they outlast it."""
         entries = [entry for entry in self._entries if shard.has(entry)]
         if entries and not self._has_work_ended.wait(RENEW_AFTER_SECONDS):
-            seconds = subprocesses.KILL_TIMEOUT_SECONDS + session_termination.TIMEOUT_SECONDS
+            seconds = system.KILL_TIMEOUT_SECONDS + session_termination.TIMEOUT_SECONDS
             seconds += self._options.visibility_for(shard.config)
             leases = [build_lease(entry.key, entry.token) for entry in entries]
             transport.renew(leases, seconds, prefix=shard.prefix)

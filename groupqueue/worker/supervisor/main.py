@@ -21,15 +21,16 @@ import selectors
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 # Service threads import this module when they start, by which time no file descriptor may be free.
 from groupqueue.common import thread_state  # noqa: F401
 from groupqueue.common.os_signals import handle_signals
+from groupqueue.common.system import system
 from groupqueue.periodic import describe_schedules
-from groupqueue.worker import blame, debugging, log_thread, subprocesses
+from groupqueue.worker import blame, log_thread
 from groupqueue.worker.exit_codes import (
     EXIT_CONFIGURATION,
     EXIT_TIMEOUT,
@@ -94,7 +95,7 @@ class Supervisor:
         options = replace(
             options,
             schedules=describe_schedules(options.queues),
-            terminal=debugging.find_terminal(),
+            terminal=system.find_terminal(),
         )
         self._options = options
         self._entry_point = entry_point
@@ -120,10 +121,10 @@ class Supervisor:
         self._started_at = 0.0
         # Signals and child exits write to this pipe, so that one select() covers every event.
         self._wakeup_read_fd, self._wakeup_write_fd = os.pipe()
-        os.set_blocking(self._wakeup_write_fd, False)
-        os.set_blocking(self._wakeup_read_fd, False)
+        system.unblock_pipe(self._wakeup_write_fd)
+        system.unblock_pipe(self._wakeup_read_fd)
         # Create the selector in advance, because file descriptors may run out later.
-        self._selector = selectors.DefaultSelector()
+        self._selector = system.create_pipe_selector()
         self._selector.register(self._wakeup_read_fd, selectors.EVENT_READ)
 
     def run(self, announce: Callable[[], None]) -> Summary:
@@ -186,7 +187,7 @@ class Supervisor:
             if reporting_child is not None:
                 self._read_reports(reporting_child)
         with contextlib.suppress(BlockingIOError):
-            os.read(self._wakeup_read_fd, 4096)  # Discard the pending wake-ups.
+            system.read_pipe(self._wakeup_read_fd, 4096)  # Discard the pending wake-ups.
 
     def _wake(self) -> None:
         # If the pipe is full, a wake-up is already pending.
@@ -198,7 +199,7 @@ class Supervisor:
         for child in self._children:
             self._check_process(child)
         child_pids = [child.process.pid for child in self._children if child.process]
-        subprocesses.reap_orphans(child_pids)
+        system.reap_orphans(child_pids)
         if not self._is_stopping:
             self._recycler.step()
             self._isolation.step()
@@ -228,7 +229,7 @@ class Supervisor:
 
     def _on_signal(self, number: int, *_: object) -> None:
         """Only count the signal, because it may have interrupted a write to a child."""
-        if number == signal.SIGHUP:
+        if signal.Signals(number).name == "SIGHUP":  # Windows has no such constant.
             # A closing terminal sends SIGHUP twice, and systemd can send it after SIGTERM.
             can_force_stop = False
         elif number == signal.SIGTERM:
@@ -261,7 +262,7 @@ class Supervisor:
             deadline = self._get_deadline(line)
             if child.kill_at is None or deadline < child.kill_at:
                 child.kill_at = deadline
-        with contextlib.suppress(BrokenPipeError):
+        with _ignore_broken_pipe():
             process.stdin.write(line.encode() + b"\n")
             process.stdin.flush()
 
@@ -322,8 +323,8 @@ class Supervisor:
         """Send the two lines that `groupqueue.worker.child` reads before any command."""
         startup = {
             "path": import_path(),
-            "report_to": spawned.report_write_fd,
-            "board": spawned.board.fd,
+            "report_to": spawned.inherited_report,
+            "board": spawned.inherited_board,
             "program": asdict(child.entry_point) if child.entry_point else None,
             "schedules": child.options.schedules,
         }
@@ -356,7 +357,7 @@ class Supervisor:
             return
         # Don't wait for EOF, because a handler's subprocess may have inherited the write end.
         with contextlib.suppress(BlockingIOError):
-            while chunk := os.read(child.report_fd, READ_SIZE_BYTES):
+            while chunk := system.read_pipe(child.report_fd, READ_SIZE_BYTES):
                 lines = (child.partial_line + chunk).split(b"\n")
                 child.partial_line = lines.pop()
                 child.reported_at = time.monotonic()
@@ -396,14 +397,14 @@ class Supervisor:
     def _close(self, child: ChildProcess, process: subprocess.Popen[bytes]) -> None:
         """Read the final reports of an exited process and clean up after it."""
         if process.stdin is not None:
-            with contextlib.suppress(BrokenPipeError):
+            with _ignore_broken_pipe():
                 process.stdin.close()
         if child.report_fd is not None:
             self._read_reports(child)
             self._unregister(child.report_fd)
             os.close(child.report_fd)
         if _is_debugging(child):
-            debugging.restore_terminal()
+            system.restore_terminal()
         if _may_have_left_leases(child.status, process.returncode):
             self._reaper.reap(child)  # This closes the board.
         elif child.board is not None:
@@ -507,12 +508,21 @@ class Supervisor:
         self._reaper.wait(grace_seconds + REAPER_TIMEOUT_SECONDS)
 
 
+@contextlib.contextmanager
+def _ignore_broken_pipe() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        if not system.is_broken_pipe(error):
+            raise
+
+
 def _is_debugging(child: ChildProcess) -> bool:
     return child.process is not None and child.status.is_debugging
 
 
 def _is_alive(child: ChildProcess) -> bool:
-    if child.process is None or subprocesses.is_killed(child.process.pid):
+    if child.process is None or system.is_killed(child.process.pid):
         return False
     return child.process.poll() is None
 

@@ -25,8 +25,8 @@ class ProbeResponse(NamedTuple):
     content_type: str = "text/plain; charset=utf-8"
 
 
-def serve(address: str, health: Health) -> None:
-    """Start serving on "port" or "host:port" in daemon threads.
+def serve(address: str, health: Health) -> socket.socket:
+    """Serve on "port" or "host:port" in daemon threads, until the returned socket is closed.
 
     Raises:
         OSError: If the address cannot be bound.
@@ -37,13 +37,8 @@ def serve(address: str, health: Health) -> None:
         "/metrics": lambda: _metrics_response(health),
     }
     server = _Server(_bind(address), routes)
-    # The server only polls for a call to shutdown(), which is never made.
-    threading.Thread(
-        target=server.serve_forever,
-        kwargs={"poll_interval": None},
-        name="groupqueue-http",
-        daemon=True,
-    ).start()
+    threading.Thread(target=server.serve_until_closed, name="groupqueue-http", daemon=True).start()
+    return server.socket
 
 
 def _bind(address: str) -> socket.socket:
@@ -68,6 +63,14 @@ class _Server(ThreadingTCPServer):
         self.socket.close()
         self.socket = listener
         self.routes = routes
+
+    def serve_until_closed(self) -> None:
+        try:
+            # The server only polls for a call to shutdown(), which is never made.
+            self.serve_forever(poll_interval=None)  # type: ignore[arg-type]
+        except (OSError, ValueError):
+            if self.socket.fileno() != -1:
+                raise
 
 
 class _RequestHandler(BaseHTTPRequestHandler):

@@ -42,7 +42,7 @@ class ProcessStatus:
     worker_id: str = ""
     """A process reports its id before it claims anything."""
     subprocess_tag: Sequence[int] = ()
-    """The argument for `subprocesses.kill_tagged`."""
+    """The argument for `system.kill_tagged`."""
     unimported: Sequence[str] | None = None
     """The modules with handlers that the process could not import."""
     has_started: bool = False

@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import contextlib
 import os
-import signal
 import subprocess
 import sys
 import threading
 from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 
+from groupqueue.common.system import system
 from groupqueue.worker import child
 from groupqueue.worker.board import NO_FILE, Board
 from groupqueue.worker.supervisor.original_command_line import EntryPoint, get_startup_environment
@@ -26,9 +26,11 @@ class SpawnedProcess(NamedTuple):
 
     process: subprocess.Popen[bytes]
     report_read_fd: int
-    report_write_fd: int
-    """The write end of the report pipe. It is only open in the new process."""
     board: Board
+    inherited_report: int
+    """The number by which the new process knows the write end of the report pipe."""
+    inherited_board: int
+    """The number by which it knows the board's file, or `NO_FILE`."""
 
 
 def spawn(entry_point: EntryPoint | None, on_exit: Callable[[], None]) -> SpawnedProcess:
@@ -44,11 +46,14 @@ def spawn(entry_point: EntryPoint | None, on_exit: Callable[[], None]) -> Spawne
 
         read_fd, write_fd = os.pipe()
         on_failure.callback(os.close, read_fd)
-        os.set_blocking(read_fd, False)
+        system.unblock_pipe(read_fd)
 
         inherited_fds = {write_fd}
+        inherited_report = system.export_file(write_fd)
+        inherited_board = NO_FILE
         if board.fd != NO_FILE:
             inherited_fds.add(board.fd)
+            inherited_board = system.export_file(board.fd)
         try:
             process = _run_child_script(entry_point, inherited_fds)
         finally:
@@ -62,7 +67,7 @@ def spawn(entry_point: EntryPoint | None, on_exit: Callable[[], None]) -> Spawne
 
         threading.Thread(target=wait_for_exit, daemon=True).start()
         on_failure.pop_all()
-    return SpawnedProcess(process, read_fd, write_fd, board)
+    return SpawnedProcess(process, read_fd, board, inherited_report, inherited_board)
 
 
 def _run_child_script(
@@ -72,19 +77,9 @@ def _run_child_script(
     directory = None
     if entry_point and os.path.isdir(entry_point.directory):  # A deploy may have deleted it.
         directory = entry_point.directory
-    # Ctrl-C reaches the whole process group. The child inherits this mask, and unblocks the signal
-    # once it has installed a handler.
-    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
-    try:
-        return subprocess.Popen(
-            [sys.executable, *flags, child.__file__],
-            stdin=subprocess.PIPE,
-            pass_fds=inherited_fds,
-            cwd=directory,
-            env=get_startup_environment(),
-        )
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
+    arguments = [sys.executable, *flags, child.__file__]
+    with system.prepare_spawn(inherited_fds, get_startup_environment()) as options:
+        return subprocess.Popen(arguments, stdin=subprocess.PIPE, cwd=directory, **options)
 
 
 def _get_interpreter_flags() -> Sequence[str]:
