@@ -369,7 +369,7 @@ def _check_alias(path: str, alias: str) -> Iterator[checks.CheckMessage]:
     elif importlib.util.find_spec("django_redis") is None:
         yield checks.Error(
             f"{path} is the cache alias {alias!r}, which requires django-redis",
-            hint="Run pip install 'groupqueue[django-redis]', or use a redis:// URL.",
+            hint='Run pip install "groupqueue[django-redis]", or use a redis:// URL.',
             id=f"{TAG}.E003",
         )
     elif not _is_django_redis(backends[alias]):
@@ -406,7 +406,7 @@ def _check_embedded(path: str, url: str) -> Iterator[checks.CheckMessage]:
     except (ConfigurationError, ServerUnavailable) as error:
         yield checks.Error(
             f"{path}: {error}",
-            hint="Run pip install 'groupqueue[embedded]', or use a redis:// URL.",
+            hint='Run pip install "groupqueue[embedded]", or use a redis:// URL.',
             id=f"{TAG}.E005",
         )
         return

@@ -130,7 +130,7 @@ def test_cache_alias_requires_django_redis(
     messages = get_messages()
 
     assert ids(messages) == ["groupqueue.E003"]
-    assert "pip install 'groupqueue[django-redis]'" in str(messages[0].hint)
+    assert 'pip install "groupqueue[django-redis]"' in str(messages[0].hint)
 
 
 def test_unsupported_cache_backend_is_an_error(settings: Settings) -> None:
@@ -166,7 +166,7 @@ def test_missing_embedded_binary_is_an_error(
     messages = get_messages()
 
     assert ids(messages) == ["groupqueue.E005"]
-    assert "pip install 'groupqueue[embedded]'" in str(messages[0].hint)
+    assert 'pip install "groupqueue[embedded]"' in str(messages[0].hint)
 
 
 def test_relative_embedded_path_causes_a_warning(settings: Settings) -> None:

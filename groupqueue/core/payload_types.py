@@ -193,7 +193,7 @@ def _msgspec_converter(payload_type: Any, name: str) -> PayloadConverter:
     except ImportError as error:
         raise _UnsupportedType(
             f"Delivery[{name}] requires msgspec, which is not installed",
-            "Run pip install 'groupqueue[msgspec]'.",
+            'Run pip install "groupqueue[msgspec]".',
         ) from error
     unsupported = next(
         _find_unsupported_types(inspection.type_info(payload_type), inspection.CustomType, set()),

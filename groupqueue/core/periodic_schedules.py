@@ -262,5 +262,5 @@ def _import_cronsim(path: str = "cron") -> Any:
         return importlib.import_module("cronsim")
     except ImportError as error:
         raise ConfigurationError(
-            f"{path} requires cronsim, which is not installed: pip install 'groupqueue[cron]'"
+            f'{path} requires cronsim, which is not installed: pip install "groupqueue[cron]"'
         ) from error

@@ -55,7 +55,7 @@ def get_metrics() -> HttpResponse:
     try:
         from groupqueue.integrations import prometheus  # noqa: PLC0415 - optional dependency
     except ImportError:
-        text = "Metrics require prometheus-client: pip install 'groupqueue[prometheus]'\n"
+        text = 'Metrics require prometheus-client: pip install "groupqueue[prometheus]"\n'
         return HttpResponse(text, status=HTTPStatus.NOT_IMPLEMENTED, content_type="text/plain")
     views = {name: get_queue(name, fail_fast=True).partial() for name in conf.configured_queues()}
     queries = {

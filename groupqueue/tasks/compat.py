@@ -39,7 +39,7 @@ else:
     else:
         raise ImportError(
             "groupqueue.tasks requires Django's Tasks framework. Upgrade to Django 6.0 or run"
-            " pip install 'groupqueue[django-tasks]'"
+            ' pip install "groupqueue[django-tasks]"'
         )
 
     class GenericTask:

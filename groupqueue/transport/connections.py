@@ -352,7 +352,7 @@ def _from_django_redis(alias: str, path: str) -> redis.Redis:
     except ImportError as error:
         raise ConfigurationError(
             f"{path} names the cache {alias!r}, which requires django-redis: "
-            "pip install 'groupqueue[django-redis]', or use a redis:// URL"
+            'pip install "groupqueue[django-redis]", or use a redis:// URL'
         ) from error
     for url, _ in conf.cache_locations(alias):
         if url.startswith(SCHEMES):
@@ -375,7 +375,7 @@ def _fake_server() -> FakeServer:
     if missing:
         raise ConfigurationError(
             f"groupqueue.testing.fake_redis requires {' and '.join(missing)}: pip install"
-            " 'groupqueue[testing]'"
+            ' "groupqueue[testing]"'
         )
     from fakeredis import FakeServer  # noqa: PLC0415 - optional dependency
 

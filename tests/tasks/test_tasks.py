@@ -413,7 +413,7 @@ def test_package_can_be_imported_without_django_tasks_framework(
 
     package = importlib.import_module("groupqueue.tasks")
 
-    with pytest.raises(ImportError, match="pip install 'groupqueue\\[django-tasks\\]'"):
+    with pytest.raises(ImportError, match='pip install "groupqueue\\[django-tasks\\]"'):
         _ = package.task
 
 

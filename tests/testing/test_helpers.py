@@ -1355,7 +1355,7 @@ def test_missing_dependency_error_says_which_extra_to_install(
                 lambda name, missing=missing: None if name == missing else find_spec(name),
             )
             with pytest.raises(
-                ConfigurationError, match=rf"{missing}: pip install 'groupqueue\[testing\]'"
+                ConfigurationError, match=rf'{missing}: pip install "groupqueue\[testing\]"'
             ):
                 get_transport("default")
 

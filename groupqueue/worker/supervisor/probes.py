@@ -105,7 +105,7 @@ def _metrics_response(health: Health) -> ProbeResponse:
     try:
         from groupqueue.integrations import prometheus  # noqa: PLC0415 - optional dependency
     except ImportError:
-        text = "metrics require prometheus-client: pip install 'groupqueue[prometheus]'\n"
+        text = 'metrics require prometheus-client: pip install "groupqueue[prometheus]"\n'
         return ProbeResponse(HTTPStatus.NOT_IMPLEMENTED, text)
     text = prometheus.worker_metrics(health) + prometheus_multiprocess.render()
     return ProbeResponse(HTTPStatus.OK, text, prometheus.CONTENT_TYPE)
