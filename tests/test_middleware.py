@@ -37,6 +37,7 @@ from groupqueue import (
     publish_many,
     registry,
 )
+from groupqueue.conf.handler_options import parse_options
 from groupqueue.exceptions import GroupFull, InvalidMessage, PayloadTooLarge
 from groupqueue.integrations.opentelemetry import OpenTelemetryMiddleware
 from groupqueue.middleware import Call
@@ -267,6 +268,21 @@ def test_each_attempt_continues_the_publisher_trace(spans: InMemorySpanExporter)
         assert attributes["error.type"] == "KeyError"
         assert attempt.status.status_code is StatusCode.ERROR
         assert [event.name for event in attempt.events] == ["exception"]
+
+
+def test_expected_error_is_no_error_of_its_span(
+    spans: InMemorySpanExporter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    declared: Any = registry.get_handler("middleware.do")
+    options = parse_options({"on_error": {KeyError: "fail"}}, str)
+    monkeypatch.setattr(declared, "options", options)
+    publish("middleware.do", "fail", group="g")
+
+    run_until_empty()
+
+    span = spans.get_finished_spans()[-1]
+    assert (span.attributes or {})["groupqueue.outcome"] == "declined"
+    assert (span.status.is_unset, len(span.events)) == (True, 0)
 
 
 def ids(spans: Iterable[Any]) -> list[int]:
