@@ -21,7 +21,7 @@ Each of these methods has a single patch, so their order doesn't matter:
 - `close_if_unusable_or_obsolete`: `inbox.transaction` disables it during a `once` transaction.
 
 Two modules give a connection its own copy of `settings_dict`, to turn AUTOCOMMIT on:
-`inbox.transaction` during a block, and `durable.actions` in a temporary thread.
+`inbox.transaction` during a block, and `queues.durable_actions` in a temporary thread.
 
 The health check of psycopg's pool isn't part of a connection; `query_timeouts` patches it.
 """
