@@ -45,7 +45,8 @@ MAX_CONNECTIONS = 100
 _UNLIMITED = 2**31
 _RETRY_OPTIONS = ("retry", "retry_on_timeout", "retry_on_error")
 # Firewalls drop idle connections within minutes, but the default keepalive time is two hours.
-KEEPALIVE = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
+# TCP_KEEPALIVE is macOS's name for TCP_KEEPIDLE.
+KEEPALIVE = {"TCP_KEEPIDLE": 30, "TCP_KEEPALIVE": 30, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
 
 # For interactive use: the connect and read timeouts add up to less than two seconds.
 FAIL_FAST_TIMEOUT_SECONDS = 0.9
@@ -125,7 +126,7 @@ def _get_connection_options(client: Any, *, fail_fast: bool) -> dict[str, Any]:
         options["socket_keepalive_options"] = options.get("socket_keepalive_options") or {
             getattr(socket, name): seconds
             for name, seconds in KEEPALIVE.items()
-            if hasattr(socket, name)  # macOS lacks some
+            if hasattr(socket, name)
         }
     provider = options.get("credential_provider")
     if provider is not None and not isinstance(provider, SharedCredentials):

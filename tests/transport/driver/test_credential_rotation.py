@@ -22,6 +22,7 @@ from tests.transport.conftest import MODES
 from tests.transport.shards import ThreadedTransport, row
 
 USER = "app"
+IDLE_OPTION = getattr(socket, "TCP_KEEPIDLE", None) or socket.TCP_KEEPALIVE  # The latter on macOS.
 
 
 class TokenProvider(redis.CredentialProvider):
@@ -160,7 +161,7 @@ async def test_tcp_keepalive_is_enabled_by_default(default_server: Server):
     port = default_server.port
     for options, idle_seconds in (
         ({"socket_keepalive": None, "socket_keepalive_options": None}, 30),
-        ({"socket_keepalive": True, "socket_keepalive_options": {socket.TCP_KEEPIDLE: 77}}, 77),
+        ({"socket_keepalive": True, "socket_keepalive_options": {IDLE_OPTION: 77}}, 77),
         ({"socket_keepalive": False}, 0),
     ):
         client = clone_client(redis.Redis(port=port, **options))
@@ -173,7 +174,16 @@ async def test_tcp_keepalive_is_enabled_by_default(default_server: Server):
                 is_enabled = sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
                 assert bool(is_enabled) == bool(idle_seconds)
                 if idle_seconds:
-                    idle = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE)
+                    idle = sock.getsockopt(socket.IPPROTO_TCP, IDLE_OPTION)
                     assert idle == idle_seconds
         client.connection_pool.disconnect()
         await async_client.connection_pool.disconnect()
+
+
+def test_tcp_keepalive_uses_the_option_of_macos(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.delattr(socket, "TCP_KEEPIDLE", raising=False)
+    monkeypatch.setattr(socket, "TCP_KEEPALIVE", 0x10, raising=False)
+
+    client = clone_client(redis.Redis(socket_keepalive=None, socket_keepalive_options=None))
+
+    assert client.connection_pool.connection_kwargs["socket_keepalive_options"][0x10] == 30
