@@ -90,10 +90,13 @@ class PostgreSQL:
 
     def crash(self) -> None:
         """Kill all of the server's processes, which loses the WAL buffers. Requires Linux."""
+        children = Path(f"/proc/{self.pid}/task/{self.pid}/children")
+        if not children.exists():
+            raise RuntimeError("crashing PostgreSQL requires Linux, to find its processes in /proc")
         # A suspended postmaster neither starts nor reaps children, so their pids stay valid.
         self._process.send_signal(signal.SIGSTOP)
         os.waitid(os.P_PID, self.pid, os.WSTOPPED)
-        for child in Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text().split():
+        for child in children.read_text().split():
             os.kill(int(child), signal.SIGKILL)
         self.kill()
 

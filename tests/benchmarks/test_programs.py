@@ -17,6 +17,7 @@ from benchmarks.workloads import comparison
 from benchmarks.workloads.contenders import DURABLE, NO_MESSAGE, TASK
 from benchmarks.workloads.handler_log import Entry, count_overlaps
 from support.databases import find_program
+from tests.platforms import requires_linux
 
 ROOT = Path(__file__).parents[2]
 
@@ -71,6 +72,7 @@ def test_main_benchmark_reports_cost_per_message_and_comparisons(tmp_path: Path)
 @pytest.mark.long
 @pytest.mark.timeout(1200)
 @pytest.mark.extended
+@requires_linux("measuring processes in /proc")
 def test_scale_benchmark_reports_whether_its_targets_are_met(tmp_path: Path) -> None:
     report = run_benchmark("scale", tmp_path / "scale.json", "--scale=0.0005")
 
@@ -114,9 +116,8 @@ def test_library_comparison_benchmark_reports_groupqueue_throughput(tmp_path: Pa
 
 @pytest.mark.long
 @pytest.mark.extended
-@pytest.mark.skipif(
-    sys.platform != "linux" or not find_program("initdb"), reason="needs Linux and initdb"
-)
+@pytest.mark.skipif(not find_program("initdb"), reason="needs initdb")
+@requires_linux("measuring processes in /proc")
 def test_idle_benchmark_measures_a_worker(tmp_path: Path) -> None:
     report = run_benchmark("workloads.idle", tmp_path / "idle.json", "--rounds=1", "--scale=0.1")
 
@@ -174,10 +175,9 @@ def test_overlapping_calls_are_counted_per_account() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.skipif(
-    sys.platform != "linux" or not find_program("initdb"), reason="needs Linux and initdb"
-)
+@pytest.mark.skipif(not find_program("initdb"), reason="needs initdb")
 @pytest.mark.extended
+@requires_linux("measuring processes in /proc")
 def test_database_benchmark_preserves_order(tmp_path: Path) -> None:
     report = run_benchmark(
         "workloads.comparison", tmp_path / "report.json", "--only=no queue", "--rounds=1"
@@ -190,9 +190,7 @@ def test_database_benchmark_preserves_order(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.skipif(
-    sys.platform != "linux" or not find_program("initdb"), reason="needs Linux and initdb"
-)
+@pytest.mark.skipif(not find_program("initdb"), reason="needs initdb")
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("mode", "others"),
@@ -203,6 +201,7 @@ def test_database_benchmark_preserves_order(tmp_path: Path) -> None:
         (("--flat-out",), set()),
     ],
 )
+@requires_linux("measuring processes in /proc")
 def test_end_to_end_benchmark_times_requests_and_handlers(
     tmp_path: Path, mode: tuple[str, ...], others: set[str]
 ) -> None:

@@ -12,6 +12,7 @@ from proof.cluster.replication_loss import exclude_losses
 from proof.event_log import LogEvent
 from proof.soak.processes import REPOSITORY
 from support.servers import available_kinds
+from tests.platforms import requires_linux
 
 
 def test_checker_allows_failover_to_lose_messages_only_if_writes_are_unconfirmed():
@@ -28,6 +29,7 @@ def test_checker_allows_failover_to_lose_messages_only_if_writes_are_unconfirmed
 @pytest.mark.long
 @pytest.mark.timeout(0)
 @pytest.mark.extended
+@requires_linux("injecting faults into processes")
 def test_cluster_run_passes():
     options = [f"--server={available_kinds()[0]}", "--on=cluster", "--confirm=1", "--calm=0"]
     command = [sys.executable, "-m", "proof.cluster", *options]

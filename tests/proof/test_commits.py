@@ -28,6 +28,7 @@ from proof.commits.verdict import summarize
 from proof.soak.processes import REPOSITORY
 from support.databases import find_program
 from support.servers import is_available
+from tests.platforms import requires_linux
 
 
 def message(number, **fields):
@@ -371,9 +372,8 @@ def test_oracle_uses_the_default_crash_limit():
 
 
 @pytest.mark.long
-@pytest.mark.skipif(
-    sys.platform != "linux" or not find_program("initdb"), reason="requires Linux and PostgreSQL"
-)
+@pytest.mark.skipif(not find_program("initdb"), reason="requires the PostgreSQL server")
+@requires_linux("finding PostgreSQL's processes in /proc")
 def test_database_crash_loses_only_unflushed_commits():
     with running_database(wal_writer_delay="10s", autovacuum="off") as database:
         with connect(database.settings()) as connection:
@@ -417,6 +417,7 @@ def test_run_fails_if_a_feature_was_never_exercised():
         ),
     ],
 )
+@requires_linux("injecting faults into processes")
 def test_short_run_passes_with_full_coverage(options):
     pytest.importorskip("psycopg")
     command = [sys.executable, "-m", "proof.commits", "--seed=1", "--quick", *options]

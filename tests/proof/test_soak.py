@@ -29,6 +29,7 @@ from proof.soak.system import System
 from proof.soak.workload import HANDLER_FAULTS, generate_calls
 from support.keys import ShardKeys
 from support.servers import wait_until
+from tests.platforms import requires_linux
 
 HANDLER_FAULT_NAMES = tuple(f"handler_{fault.name}" for fault in HANDLER_FAULTS)
 
@@ -169,6 +170,7 @@ def test_proxy_blocks_delays_and_resets_connections(system: System):
 @pytest.mark.long
 @pytest.mark.timeout(0)
 @pytest.mark.extended
+@requires_linux("injecting faults into processes")
 def test_short_soak_passes_and_cleans_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     command = [sys.executable, "-m", "proof.soak", "--seconds=20", "--seed=3"]

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import fcntl
 import functools
 import gc
 import importlib
@@ -69,8 +68,6 @@ PRELOADED_MODULES = (
     "tests.worker.traces",
 )
 PRELOADED_IF_INSTALLED = ("django_tasks", "psycopg")
-# File descriptors from this number up are free for temporary use.
-MIN_TEMPORARY_FD = 500
 INT_BYTES = 8
 """The size of a pid or exit code sent to the client."""
 
@@ -304,12 +301,16 @@ def _serve() -> dict[str, Any] | None:
 
 def _install_fds(files: dict[int, int]) -> None:
     """Renumber the received file descriptors as requested."""
+    # Move each one to a number that isn't a target. There may be none above the highest target,
+    # because macOS only allows 256 open files by default.
     temporary = {}
     for target, received in files.items():
-        temporary[target] = fcntl.fcntl(received, fcntl.F_DUPFD, MIN_TEMPORARY_FD)
-        os.close(received)
+        number = received
+        while number in files:
+            number = os.dup(received)
+        temporary[target] = number
     for target, number in temporary.items():
-        os.dup2(number, target)
+        os.dup2(number, target)  # This closes any copy that was left there above.
         os.close(number)
 
 

@@ -7,10 +7,15 @@ import pytest
 from benchmarks.memory import resident_bytes
 from benchmarks.metrics import fill
 from groupqueue.transport.connections import get_transport
+from tests.platforms import requires_linux
 from tests.worker.harness import WorkerHarness
 from tests.worker.traces import wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.timeout(300),
+    requires_linux("reading memory use in /proc"),
+]
 
 # Measured growth is 0 to 1 bytes per message. Python allocates 1 MB at a time, which adds 9 bytes
 # per message over 120,000 messages. Even a small leak adds about 100.

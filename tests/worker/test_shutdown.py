@@ -18,6 +18,7 @@ from groupqueue import Delivery
 from groupqueue.worker.logs import InterruptedMessage, log_interrupted
 from support.servers import Server
 from tests.core.test_delivery import CONTENT, LEASE
+from tests.platforms import requires_linux
 from tests.worker.fork_server import FULL_SHUTDOWN_ENV_VAR
 from tests.worker.harness import Worker, WorkerHarness
 from tests.worker.traces import wait_until
@@ -126,29 +127,32 @@ from groupqueue import handler
 handler("orphan")(lambda delivery: os.system("true &"))
 """
 
-if (pid_1_launcher := get_pid_1_launcher()) is not None:
 
-    @pytest.mark.long
-    @pytest.mark.failure_mode(row=35)
-    def test_worker_running_as_pid_1_shuts_down_gracefully(
-        harness: WorkerHarness,
-    ) -> None:
-        harness.add_app("orphans", ORPHAN_HANDLER)
-        worker = harness.start_worker("--concurrency", 2, launcher=pid_1_launcher)
-        harness.wait_for_processes()
-        children = Path(f"/proc/{worker.pid}/task/{worker.pid}/children")
-        [first] = map(int, children.read_text().split())
-        assert Path(f"/proc/{first}/status").read_text().split("NSpid:")[1].split()[1] == "1"
+@pytest.mark.long
+@pytest.mark.failure_mode(row=35)
+@requires_linux("PID namespaces")
+def test_worker_running_as_pid_1_shuts_down_gracefully(
+    harness: WorkerHarness,
+) -> None:
+    pid_1_launcher = get_pid_1_launcher()
+    if pid_1_launcher is None:
+        pytest.skip("requires permission to create a PID namespace")
+    harness.add_app("orphans", ORPHAN_HANDLER)
+    worker = harness.start_worker("--concurrency", 2, launcher=pid_1_launcher)
+    harness.wait_for_processes()
+    children = Path(f"/proc/{worker.pid}/task/{worker.pid}/children")
+    [first] = map(int, children.read_text().split())
+    assert Path(f"/proc/{first}/status").read_text().split("NSpid:")[1].split()[1] == "1"
 
-        harness.publish("orphan", "orphan")
-        harness.wait_until_drained()
-        adopted = Path(f"/proc/{first}/task/{first}/children")
-        wait_until(lambda: len(adopted.read_text().split()) == 1, "the zombie to be collected")
-        harness.client.delete(harness.keys.named("stats"))
+    harness.publish("orphan", "orphan")
+    harness.wait_until_drained()
+    adopted = Path(f"/proc/{first}/task/{first}/children")
+    wait_until(lambda: len(adopted.read_text().split()) == 1, "the zombie to be collected")
+    harness.client.delete(harness.keys.named("stats"))
 
-        assert_drains_then_exits(harness, worker, lambda: os.kill(first, signal.SIGTERM))
+    assert_drains_then_exits(harness, worker, lambda: os.kill(first, signal.SIGTERM))
 
-        assert worker.wait() == 0
+    assert worker.wait() == 0
 
 
 # Signals to a single process --------------------------------------------------------------
@@ -185,6 +189,7 @@ def test_sigterm_to_child_restarts_only_that_process(
 
 @pytest.mark.parametrize("target", ["supervisor", "process"])
 @pytest.mark.failure_mode(row=35)
+@requires_linux("signalling one thread")
 def test_sigterm_is_handled_if_it_arrives_just_before_the_worker_starts_waiting(
     harness: WorkerHarness, target: str
 ) -> None:

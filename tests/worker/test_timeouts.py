@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
-import sys
 from collections.abc import Iterator
 from typing import Any
 
@@ -16,6 +15,7 @@ from groupqueue.conf import get_config
 from groupqueue.core.shard_layout import Layout
 from groupqueue.exceptions import HandlerError
 from groupqueue.transport.connections import get_transport
+from tests.platforms import requires_linux
 from tests.worker.harness import WorkerHarness
 from tests.worker.lifecycle.scenario import (
     APP,
@@ -35,8 +35,6 @@ KINDS = pytest.mark.parametrize(
     [pytest.param("", "hang", marks=pytest.mark.long), (".async", "wait")],
     ids=["sync", "async"],
 )
-
-linux_only = pytest.mark.skipif(sys.platform != "linux", reason="subprocesses are found in /proc")
 
 
 @pytest.fixture(scope="module")
@@ -166,7 +164,7 @@ def test_supervisor_enforces_a_timeout_during_a_long_shutdown(scenario: Scenario
 
 
 @pytest.mark.long
-@linux_only
+@requires_linux("finding subprocesses in /proc")
 def test_orphaned_process_enforces_its_own_timeout(scenario: Scenario) -> None:
     scenario.publish("steps.final", "g", "spawn", "hang")
     worker = scenario.start_worker("--shutdown-timeout", 3600)
@@ -204,7 +202,7 @@ def test_orphaned_process_exits_when_a_handler_keeps_the_gil(scenario: Scenario)
 
 
 @pytest.mark.long
-@linux_only
+@requires_linux("finding subprocesses in /proc")
 @pytest.mark.parametrize("cause", ["timeout", "crash", "forced shutdown"])
 def test_subprocesses_are_ended_before_the_group_is_released(
     scenario: Scenario, cause: str
@@ -236,7 +234,7 @@ def test_subprocesses_are_ended_before_the_group_is_released(
 
 
 @pytest.mark.long
-@linux_only
+@requires_linux("finding subprocesses in /proc")
 def test_killing_a_subprocess_does_not_turn_a_timeout_into_a_failure(
     shared: Scenario, group: str
 ) -> None:

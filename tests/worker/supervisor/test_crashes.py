@@ -6,11 +6,11 @@ import itertools
 import os
 import resource
 import signal
-import sys
 from collections.abc import Iterable
 
 import pytest
 
+from tests.platforms import IS_LINUX, requires_linux
 from tests.worker.harness import NO_POLLING, WorkerHarness
 from tests.worker.traces import Trace, by_group
 
@@ -75,7 +75,7 @@ def test_supervisor_releases_leases_of_crashed_process_immediately(
         ),
         "the dead process to be deregistered",
     )
-    if sys.platform != "linux":  # On Linux, the supervisor has already killed it.
+    if not IS_LINUX:  # On Linux, the supervisor has already killed it.
         os.kill(orphan.pid, signal.SIGKILL)
     os.kill(replacement.pid, signal.SIGKILL)
     harness.open_gate()
@@ -127,6 +127,7 @@ def test_process_is_restarted_after_any_exit(harness: WorkerHarness) -> None:
     assert "exclude 2 processes" in worker.printed
 
 
+@requires_linux("changing the limits of another process")
 def test_start_is_retried_when_out_of_file_descriptors(
     harness: WorkerHarness,
 ) -> None:

@@ -7,7 +7,6 @@ import json
 import os
 import resource
 import signal
-import sys
 from dataclasses import replace
 from unittest import mock
 
@@ -15,11 +14,12 @@ import pytest
 
 from groupqueue.worker.board import Board
 from groupqueue.worker.options import WorkerOptions
+from tests.platforms import requires_linux
 from tests.worker.harness import WorkerHarness
 
 
 @pytest.mark.long
-@pytest.mark.skipif(sys.platform != "linux", reason="real-time signals are specific to Linux")
+@requires_linux("real-time signals")
 @pytest.mark.parametrize("blocks", [0, 51_200], ids=["no room for a board", "small board"])
 def test_worker_with_a_file_size_limit_survives_a_real_time_signal(
     harness: WorkerHarness, blocks: int
