@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from django.dispatch import Signal
@@ -147,6 +147,13 @@ Args:
     worker_id (str): Id of the worker process.
     queues (Sequence[str]): Names of its queues.
 """
+
+
+def connect_first(signal: Signal, receiver: Callable[..., Any], sender: object = None) -> None:
+    """Connect one of the worker's receivers ahead of the project's, which are imported earlier."""
+    signal.connect(receiver, sender)
+    with signal.lock:
+        signal.receivers.insert(0, signal.receivers.pop())
 
 
 def send(signal: Signal, sender: object, **arguments: Any) -> None:

@@ -227,6 +227,8 @@ assert get_queue().dead_letters().total
 
     # Resolving the dotted path in `on_error` only tries to import a module.
     assert set(within(read_imports(site), "groupqueue")) <= {"groupqueue.HandlerTimeout"}
+    # The cache's client is created just after `worker_started`.
+    assert set(within(read_imports(site), "django")) <= {"django.core.cache.backends.locmem"}
     tools = within([*worker.own_modules, *supervisor.own_modules], *PAGES)
     assert set(tools) <= {"actions", "actions.base"}  # The two commands share their base.
     # The run can't reach every late import, so read the source too.
@@ -290,6 +292,90 @@ sys.setswitchinterval(0.00001)
 with ThreadPoolExecutor(len(steps)) as pool:
     assert all(pool.map(run, steps))
 """)
+
+
+LATE_ENTRY_POINTS = (
+    "from groupqueue import Settlement",
+    "from groupqueue import get_queue",
+    "from groupqueue.tasks import cancel",
+    "import groupqueue.admin.views",
+    "import groupqueue.monitoring.responses",
+    "import groupqueue.outbox.senders.background",
+    "import groupqueue.transport.connections",
+)
+
+
+def test_late_imports_cannot_deadlock_with_each_other(site: StockSite) -> None:
+    # Python locks a module before it imports the module's package. If the package imports that
+    # module, a thread that starts with the package takes the two locks in the opposite order.
+    site.run(f"""
+import os, sys, traceback
+import mysite.wsgi, mysite.urls, redis.asyncio
+
+class Watcher:
+    def find_spec(self, name, path, target=None):
+        stack = [frame for frame, _ in traceback.walk_stack(None)]
+        loads = [frame for frame in stack if frame.f_code.co_name == "_find_and_load"]
+        locked = [frame.f_locals["name"] for frame in loads]
+        assert locked.count(name) == 1 or not name.startswith("groupqueue"), locked
+
+sys.meta_path.insert(0, Watcher())
+for statement in {LATE_ENTRY_POINTS}:
+    if not os.fork():  # Each statement must be the first.
+        exec(statement)
+        os._exit(0)
+    assert os.wait()[1] == 0, statement
+""")
+
+
+def test_worker_records_a_failure_before_it_calls_the_projects_receivers(site: StockSite) -> None:
+    site.append(
+        {
+            "mysite/settings.py": 'GROUPQUEUE["default"]["MAX_CRASHES"] = 1',
+            "shop/tasks.py": """
+@task(max_attempts=1)
+def refuse(): raise ValueError
+
+@task
+def crash(): os._exit(1)
+""",
+            "shop/handlers.py": """
+from django.dispatch import receiver
+from groupqueue import signals
+from shop import tasks
+
+@receiver([signals.message_failed, signals.group_halted, signals.message_dead])
+def note_status(delivery, **_):
+    task = getattr(tasks, delivery.name.rpartition(".")[2])
+    with open("statuses", "a") as file:
+        print(task.name, task.get_result(delivery.id).status, file=file)
+""",
+        }
+    )
+    site.migrate()
+
+    site.run(f"""
+import mysite.wsgi
+from shop import tasks
+tasks.crash.enqueue()
+tasks.refuse.enqueue()
+{stock_site.WORKER}
+""")
+
+    statuses = set((site.folder / "statuses").read_text().splitlines())
+    assert statuses == {"refuse FAILED", "crash FAILED"}
+
+
+def test_worker_loads_the_sentry_integration_at_its_start(site: StockSite) -> None:
+    pytest.importorskip("sentry_sdk")
+    init = "import sentry_sdk; sentry_sdk.init(default_integrations=False)"
+    site.append({"mysite/settings.py": init})
+    site.migrate()
+
+    worker, supervisor = site.run(stock_site.WORKER)
+
+    assert "integrations.sentry" in worker.own_modules
+    assert "integrations.sentry" in supervisor.own_modules
 
 
 def test_tools_load_the_code_that_runs_tasks(site: StockSite) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from groupqueue.actions.problems.reading import read_schedule_statuses
+from groupqueue.actions.problems import reading
 from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.queues import Queue
 
@@ -14,7 +14,7 @@ def count_due_work(queue: Queue, snapshot: Snapshot) -> int:
     for shard in snapshot.shards or [snapshot]:
         if not shard.stopped_since:
             count += shard.overdue + shard.runnable
-    for status in read_schedule_statuses(queue):
+    for status in reading.read_schedule_statuses(queue):
         is_enabled = status.state in ("active", "overdue")
         # A schedule has no due time until a worker has loaded it.
         needs_worker = status.due_at is None or status.due_at <= snapshot.taken_at

@@ -134,12 +134,12 @@ def _report_exhausted_without_call(
 
 
 def _load_before_logging(record: logging.LogRecord) -> bool:
-    """Load the integration in time to drop a duplicate event. A supervisor hasn't loaded it yet."""
+    """Load the integration in time to drop a duplicate event. Sentry may be initialised late."""
     if getattr(record, "action", "") == "handler_overdue":
         get_automatic_middleware()
     return True
 
 
 logging.getLogger("groupqueue.worker").addFilter(_load_before_logging)
-signals.group_halted.connect(_report_exhausted_without_call)
-signals.message_dead.connect(_report_exhausted_without_call)
+signals.connect_first(signals.group_halted, _report_exhausted_without_call)
+signals.connect_first(signals.message_dead, _report_exhausted_without_call)

@@ -19,6 +19,7 @@ from queue import SimpleQueue
 from typing import TYPE_CHECKING, NoReturn
 
 from django.apps import apps
+from django.db import connections
 
 from groupqueue import conf, handlers, registry, signals
 from groupqueue.common.os_signals import install_signal_handler
@@ -32,6 +33,7 @@ from groupqueue.database.connection_reuse import (
 from groupqueue.database.schema_changes import record_migration_files
 from groupqueue.exceptions import GroupQueueError, WrongShards
 from groupqueue.handlers import exits
+from groupqueue.registry.middleware import get_automatic_middleware
 from groupqueue.transport.connections import new_transport, new_transports
 from groupqueue.worker import debugging, log_thread, tasks
 from groupqueue.worker.background_threads import PeriodicThread
@@ -504,5 +506,9 @@ def _create_sources(options: WorkerOptions) -> list[Source]:
 def _import_optional_modules() -> None:
     """Import now, since no file descriptor may be free later, or a deploy may replace the files."""
     tasks.install()
+    get_automatic_middleware()
+    for alias in connections:
+        with contextlib.suppress(Exception):  # A misconfigured database fails when it's used.
+            connections.create_connection(alias).ops.compiler("SQLCompiler")
     if apps.is_installed("groupqueue.outbox"):
         from groupqueue.worker import outbox_modules  # noqa: F401, PLC0415 - optional app

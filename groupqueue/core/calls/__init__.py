@@ -51,7 +51,6 @@ export_lazily(
         "scheduling": "scheduling",
         "sharding": "sharding",
         "tasks": "tasks",
-        "worker": "worker FetchResult Preference Turned",
-        "worker.leases": "Settlement",
+        "worker": "worker FetchResult Preference Settlement Turned",
     },
 )

@@ -25,11 +25,10 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-# Service threads import this module when they start, by which time no file descriptor may be free.
-from groupqueue.common import thread_state  # noqa: F401
 from groupqueue.common.os_signals import handle_signals
 from groupqueue.common.system import system
 from groupqueue.periodic import describe_schedules
+from groupqueue.registry.middleware import get_automatic_middleware
 from groupqueue.worker import blame, log_thread
 from groupqueue.worker.exit_codes import (
     EXIT_CONFIGURATION,
@@ -133,6 +132,7 @@ class Supervisor:
         `announce` is called once the signal handlers are installed.
         """
         self._started_at = time.monotonic()
+        get_automatic_middleware()  # Import it now: later, no file descriptor may be free.
         with (
             handle_signals(self._on_signal, wakeup_fd=self._wakeup_write_fd),
             log_thread.divert_records(is_supervisor=True),

@@ -246,8 +246,6 @@ async def _call_sync(function: Callable[[], Any], *, uses_redis: bool, has_recei
     return function()
 
 
-@receiver(signals.message_failed, sender=run)
-@receiver(signals.message_failed, sender=arun)
 def _record_failure(
     delivery: Delivery,
     error: BaseException,
@@ -287,8 +285,6 @@ def _send_failed(attempt: Attempt, delivery: Delivery, error: BaseException) -> 
         attempt.send_failed(load_task(path), sender, error)
 
 
-@receiver([signals.group_halted, signals.message_dead], sender=run)
-@receiver([signals.group_halted, signals.message_dead], sender=arun)
 def _record_crash(
     delivery: Delivery | None, error: str, exception: BaseException | None, **_: object
 ) -> None:
@@ -305,4 +301,8 @@ def _clear_variants(**_: object) -> None:
 for _base in (run, arun):
     _base.set_resolver(partial(_resolve, _base))
     _base.get_result = recover_result
+    # The project's receivers may read the task's status, or never return.
+    signals.connect_first(signals.message_failed, _record_failure, sender=_base)
+    signals.connect_first(signals.group_halted, _record_crash, sender=_base)
+    signals.connect_first(signals.message_dead, _record_crash, sender=_base)
 lookup.before_read.append(task_progress.unsettled.flush)

@@ -49,6 +49,7 @@ from groupqueue.core.calls.worker.leases import (
     settle,
     validate_min_priority,
 )
+from groupqueue.core.settlements import Settlement
 
 Turned = FetchResult  # Pickles from earlier releases look for the old name in this module.
 
@@ -72,6 +73,7 @@ __all__ = [
     "Preference",
     "RecoveryPage",
     "RemovedMessage",
+    "Settlement",
     "Survivor",
     "Window",
     "ack",
