@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import logging
 import re
+import tempfile
 import traceback
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -43,9 +44,16 @@ def _reset_transports() -> Iterator[None]:
 
 
 @pytest.fixture
-def protected_server(tmp_path: Path) -> Iterator[Server]:
+def socket() -> Iterator[Path]:
+    """A path for a Unix socket. On macOS, one in `tmp_path` would be too long."""
+    with tempfile.TemporaryDirectory() as folder:
+        yield Path(folder, "socket")
+
+
+@pytest.fixture
+def protected_server(tmp_path: Path, socket: Path) -> Iterator[Server]:
     """A password-protected server that also listens on a Unix socket."""
-    args = ("--requirepass", PASSWORD, "--unixsocket", str(tmp_path / "socket"))
+    args = ("--requirepass", PASSWORD, "--unixsocket", str(socket))
     server = start_server("valkey", tmp_path / "guarded", extra_args=args)
     try:
         yield server
@@ -133,7 +141,7 @@ def assert_no_password(text: str) -> None:
 )
 def test_output_omits_password(
     settings: Settings,
-    tmp_path: Path,
+    socket: Path,
     protected_server: Server,
     caplog: pytest.LogCaptureFixture,
     capsys: pytest.CaptureFixture[str],
@@ -143,7 +151,7 @@ def test_output_omits_password(
 ) -> None:
     password = PASSWORD if failure == "none" else WRONG_PASSWORD
     port = free_port() if failure == "unreachable" else protected_server.port
-    value = connection(settings, form, port, tmp_path / "socket", password)
+    value = connection(settings, form, port, socket, password)
     settings.GROUPQUEUE = {"default": {"CONNECTION": value}}
 
     output = collect_output(caplog, capsys)
@@ -154,9 +162,8 @@ def test_output_omits_password(
 
 
 def test_worker_output_omits_password(
-    harness: WorkerHarness, settings: Settings, tmp_path: Path, protected_server: Server
+    harness: WorkerHarness, settings: Settings, socket: Path, protected_server: Server
 ) -> None:
-    socket = tmp_path / "socket"
     right = connection(settings, "query", protected_server.port, socket, PASSWORD)
     wrong = connection(settings, "unix", protected_server.port, socket, WRONG_PASSWORD)
     harness.add_queue("guarded", CONNECTION=right)
