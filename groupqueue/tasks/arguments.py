@@ -102,7 +102,7 @@ def _encode(task: Task[..., Any], key: int | str, value: Any, *, allows_types: b
         reason = describe_rejection(value, allows_types=allows_types)
         # Tests that were written for Django's backends look for "Unsupported type".
         problem = "Unsupported type" if error_class is TypeError else "Invalid value"
-        text = f"{problem}: {describe_argument(task, key)} is not JSON: {reason}"
+        text = f"{describe_argument(task, key)} is not JSON ({problem}): {reason}"
         raise error_class(text) from error
 
 
