@@ -30,8 +30,10 @@ POLL_SECONDS = 0.05
 MAX_MAPPED_BYTES = 16 * 1024 * 1024
 
 _STDIN = 0
-_RESTARTER_ENV_VAR = "GROUPQUEUE_RESTARTER_PID"
+_RESTARTED_ENV_VAR = "GROUPQUEUE_WORKER_RESTARTED"
 _EXIT_RESTART = 3
+# Remove the variable, so that it doesn't apply to subprocesses.
+_was_restarted = bool(os.environ.pop(_RESTARTED_ENV_VAR, ""))
 
 # Constants and structures of the Windows API.
 _PIPE_NOWAIT = 1
@@ -144,12 +146,12 @@ def replace_process(arguments: Sequence[str]) -> NoReturn:
 
     The first process stays, and runs the command again whenever its subprocess calls this function.
     """
-    if os.environ.get(_RESTARTER_ENV_VAR) == str(os.getppid()):
+    if _was_restarted:
         os._exit(_EXIT_RESTART)  # The program could catch SystemExit.
     for number in (signal.SIGINT, signal.SIGBREAK):  # The subprocess receives them too.
         signal.signal(number, lambda *_: None)
     tag_process()  # Killing this process must stop the command.
-    options: dict[str, Any] = {"env": {**os.environ, _RESTARTER_ENV_VAR: str(os.getpid())}}
+    options: dict[str, Any] = {"env": {**os.environ, _RESTARTED_ENV_VAR: "1"}}
     if arguments[0] == sys.executable:
         options = _bypass_launcher(options["env"])
     code = _EXIT_RESTART
