@@ -5,7 +5,14 @@ from __future__ import annotations
 import functools
 import re
 from pathlib import Path
+from typing import Any
 
+import pytest
+from django.core.management import CommandError, call_command
+
+from groupqueue import checks
+from groupqueue.common.system import system
+from groupqueue.transport import connections
 from tests.markdown import ROOT
 
 PACKAGE = ROOT / "groupqueue"
@@ -86,3 +93,19 @@ def test_only_the_system_package_checks_the_platform():
     }
 
     assert checking == {"worker/child.py"}  # It starts before it can import the package.
+
+
+def test_only_tests_can_use_embedded_on_a_system_without_a_server(
+    settings: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+):
+    monkeypatch.setattr(system, "HAS_EMBEDDED_SERVER", False)
+    settings.GROUPQUEUE = {"default": {"CONNECTION": f"embedded://{tmp_path}/data"}}
+
+    [warning] = checks.check_connections()
+
+    assert warning.id == "groupqueue.W018"
+    assert not warning.is_serious()
+    assert "REDIS_URL" in warning.hint
+    assert "in-memory" in connections.location("default")
+    with pytest.raises(CommandError, match="REDIS_URL"):
+        call_command("run_group_workers", "--burst")

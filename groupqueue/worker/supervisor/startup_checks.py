@@ -6,6 +6,7 @@ import contextlib
 from collections.abc import Iterator
 
 from groupqueue import conf
+from groupqueue.common.system import system
 from groupqueue.exceptions import (
     GroupQueueError,
     ServerRefused,
@@ -13,6 +14,7 @@ from groupqueue.exceptions import (
     ServerUnsupported,
     WrongShards,
 )
+from groupqueue.transport import embedded
 from groupqueue.transport.connections import new_transport
 from groupqueue.transport.diagnostics.preflight import check_queue
 from groupqueue.transport.flows import perform_flow
@@ -37,6 +39,7 @@ def check_servers(options: WorkerOptions) -> Iterator[str]:
         WrongShards: If a queue's shard count differs from the settings.
     """
     for queue in options.queues:
+        _check_embedded(queue)
         try:
             findings = check_queue(queue)
         except (ServerUnavailable, ServerRefused) as error:
@@ -50,6 +53,15 @@ def check_servers(options: WorkerOptions) -> Iterator[str]:
                 raise UnsafeServer(text)
             yield text
         _check_shards(queue)
+
+
+def _check_embedded(queue: str) -> None:
+    """Reject an embedded server that can never start, instead of waiting for it."""
+    is_embedded = conf.connection_kind(conf.get_config(queue).connection) == "embedded"
+    if is_embedded and not system.HAS_EMBEDDED_SERVER:
+        raise ServerUnsupported(
+            f"queue {queue!r}: {embedded.UNSUPPORTED}. {embedded.UNSUPPORTED_HINT}"
+        )
 
 
 def _check_shards(queue: str) -> None:
