@@ -200,7 +200,8 @@ def _parse_error_policies(
 
 
 def _validate_expected_error(option: str, error_class: type[BaseException]) -> None:
-    is_too_broad = issubclass(UnknownTask, error_class)  # Such as Exception and GroupQueueError.
+    # Such as Exception and GroupQueueError. An exception group can contain any error.
+    is_too_broad = issubclass(UnknownTask, error_class) or error_class is ExceptionGroup
     if is_too_broad or not can_be_expected(error_class):
         raise ConfigurationError(
             f"{option} cannot be 'fail', which would discard unfinished work without an alert: list"

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from asgiref.sync import sync_to_async
 from django.contrib.auth.models import Group
-from django.db import transaction
+from django.db import IntegrityError, transaction
 from django.test import TestCase
 
 from groupqueue import Reject, Retry, Snooze, get_queue, handler, publish, registry, signals
@@ -23,6 +23,7 @@ from groupqueue.exceptions import (
     TaskCancelled,
     UnknownTask,
 )
+from groupqueue.outbox.inbox import queries as inbox_queries
 from groupqueue.tasks import cancel, compat
 from groupqueue.testing import run_until_empty
 from groupqueue.worker.call import HandlerCall
@@ -220,6 +221,7 @@ def test_earlier_failures_are_kept_and_do_not_count_for_the_next_call(define: De
     "error_class",
     [
         *(Exception, BaseException, GroupQueueError, SystemExit, KeyboardInterrupt),
+        *(ExceptionGroup, BaseExceptionGroup),
         *(HandlerTimeout, Retry, Reject, Snooze, StaleLease, TaskCancelled, UnknownTask),
     ],
 )
@@ -351,6 +353,26 @@ def test_task_that_has_committed_is_not_declined_by_its_hook(define: Define) -> 
     assert "decline" not in get_outcomes(advance_parked=True, raise_errors=False)
 
     assert job.get_result(result.id).status == "SUCCESSFUL"
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize(("is_from_inbox", "outcome"), [(False, "decline"), (True, "halt")])
+def test_only_the_tasks_own_integrity_error_is_expected(
+    define: Define, monkeypatch: pytest.MonkeyPatch, *, is_from_inbox: bool, outcome: str
+) -> None:
+    def violate(*_args: object) -> None:
+        raise IntegrityError
+
+    monkeypatch.setattr(inbox_queries, "record", violate)
+    work = sell if is_from_inbox else violate
+    on_error = {IntegrityError: "fail"}
+    job = define_job(
+        define, work, once=True, on_error=on_error, max_attempts=1, on_exhausted="halt"
+    )
+    with TestCase.captureOnCommitCallbacks(execute=True):
+        job.enqueue(2)
+
+    assert get_outcomes(raise_errors=False) == [outcome]
 
 
 def test_merged_calls_share_the_answer(define: Define) -> None:

@@ -27,6 +27,7 @@ from groupqueue.exceptions import GroupQueueError, Snooze, StaleLease
 from groupqueue.outbox.inbox import queries as inbox_queries
 from groupqueue.outbox.inbox.transaction import autocommit, handler_transaction
 from groupqueue.queues import get_queue
+from groupqueue.worker.execution.failures import InboxIntegrityError
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -267,7 +268,7 @@ def _diagnose_integrity_error(
         raise _Conflict from error
     if is_from_inbox:
         text = f"the inbox rejected a write, but seems unchanged. {STALE_READS_HINT}"
-        raise IntegrityError(text) from error
+        raise InboxIntegrityError(text) from error
 
 
 def _has_committed_since(

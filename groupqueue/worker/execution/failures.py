@@ -23,6 +23,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from django.db import IntegrityError
 from django.dispatch import Signal
 
 from groupqueue import periodic, signals
@@ -61,6 +62,10 @@ _EXHAUSTED = ("halt", "dead", "dead_group")
 
 message_declined = Signal()
 """Sent in place of `message_failed` for an expected error, with its `delivery` and `error`."""
+
+
+class InboxIntegrityError(IntegrityError):
+    """The inbox has rejected a write. Unlike the handler's own errors, this is never expected."""
 
 
 class _RetryDecision(NamedTuple):
@@ -164,6 +169,14 @@ def timeout_settlement(
     return settlement.with_details(handler.label, format_traceback(error, -MAX_TRACEBACK_FRAMES))
 
 
+def _is_expected(call: HandlerCall, error: BaseException) -> bool:
+    # A call that is overdue may have failed because of its timeout. After `once` has committed, the
+    # error comes from a commit hook, and the work is done.
+    if call.timeout or call.is_committed or isinstance(error, InboxIntegrityError):
+        return False
+    return call.handler.options.is_expected(error)
+
+
 def _decline(
     call: HandlerCall,
     error: BaseException,
@@ -195,9 +208,7 @@ def _apply_retry_policy(
     seconds: float,
 ) -> CallResult:
     """Return the result of a call that failed after `seconds`, at the message `blamed`."""
-    # A call that is overdue may have failed because of its timeout. After `once` has committed, the
-    # error comes from a commit hook, and the work is done.
-    if call.handler.options.is_expected(error) and not call.timeout and not call.is_committed:
+    if _is_expected(call, error):
         return _decline(call, error, finished, blamed, seconds)
 
     settlement = _decide(call, blamed.lease, error, seconds)
