@@ -6,12 +6,12 @@ Django's backend has no hooks for a call's arguments, its return value or its ex
 from __future__ import annotations
 
 import copy
+import logging
 import os
 import threading
 import traceback
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from contextlib import nullcontext
 from typing import Any, ParamSpec, TypeVar
 
 from django.core.signals import setting_changed
@@ -21,6 +21,7 @@ from django.utils import timezone
 
 from groupqueue import conf
 from groupqueue.core.delivery import current_delivery
+from groupqueue.core.exception_chains import get_exc_info, unmask
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.task_errors import StoredError
 from groupqueue.handlers import exits
@@ -30,6 +31,7 @@ from groupqueue.tasks.arguments import encode_arguments
 from groupqueue.tasks.backport_interop import log_as_expected
 from groupqueue.tasks.compat import Task, TaskContext, TaskResult, TaskResultStatus
 from groupqueue.tasks.enqueue_warnings import warn_about_signature
+from groupqueue.tasks.lazy_values import LAZY_TYPES, check_has_run
 from groupqueue.tasks.options import get_once_database, get_options, parse_handler_options
 from groupqueue.tasks.routing import resolve_group, resolve_queue
 from groupqueue.tasks.stored_results import (
@@ -41,6 +43,8 @@ from groupqueue.tasks.stored_results import (
 
 P = ParamSpec("P")
 R = TypeVar("R")
+
+log = logging.getLogger("groupqueue")
 
 MAX_RESULTS = 1000
 APPLY_WORKER_ID = "apply"
@@ -71,7 +75,7 @@ class _LocalCall(ABC):
             if self._is_interruption(error) or os.getpid() != pid:  # A forked child must exit.
                 raise
             self.result.errors.append(to_task_error(self._serialize_error(error)))
-            if self._is_expected(error):
+            if self._is_expected(unmask(error)):
                 with log_as_expected(error):
                     self._finish(TaskResultStatus.FAILED)
                 return
@@ -170,16 +174,42 @@ class _AppliedCall(_LocalCall):
         # If a task has called `apply()`, this call must not report its progress or be cancelled.
         token = current_delivery.set(None)
         try:
-            with (
-                transaction.atomic(get_once_database(once, task.backend)) if once else nullcontext()
-            ):
+            if once:
+                value = self._call_in_transaction(get_once_database(once, task.backend))
+            else:
                 value = self._call_function()
         finally:
             current_delivery.reset(token)
         return production_values.get_worker_value(task, value)
 
+    def _call_function(self) -> Any:
+        value = super()._call_function()
+        if issubclass(type(value), LAZY_TYPES):
+            check_has_run(self.result.task, value)
+        return value
+
+    def _call_in_transaction(self, database: str) -> Any:
+        """Call a `once` task. As in a worker, it has succeeded when it has committed."""
+        committed = threading.Event()
+        is_outermost = not connections[database].in_atomic_block
+        try:
+            with transaction.atomic(database):
+                if is_outermost:  # Otherwise, the hooks run when the caller commits.
+                    transaction.on_commit(committed.set, database)
+                value = self._call_function()
+        except Exception as error:
+            if not committed.is_set():
+                raise
+            log.error(
+                "Ignoring an error raised after the task %s had committed",
+                self.result.task.module_path,
+                exc_info=get_exc_info(error),
+                extra={"action": "failed_when_done"},
+            )
+        return value
+
     def _serialize_error(self, error: BaseException) -> StoredError:
-        return serialize_error(error)
+        return serialize_error(unmask(error))
 
     def _is_interruption(self, error: BaseException) -> bool:
         return not isinstance(error, Exception | SystemExit)  # Such as a cancelled `aapply()`.

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import dataclasses
 import datetime
 import logging
 from collections import namedtuple
@@ -15,9 +17,10 @@ from uuid import UUID
 import pytest
 from asgiref.sync import async_to_sync
 from django.contrib.auth.models import Group
+from django.db import transaction
 from django.utils import timezone
 
-from groupqueue.exceptions import InvalidMessage
+from groupqueue.exceptions import HandlerError, InvalidMessage
 from groupqueue.tasks import compat, get_progress, report_progress
 from groupqueue.testing import run_until_empty
 from tests.tasks.conftest import Define
@@ -112,6 +115,48 @@ def test_once_rolls_back(define: Define, body: str) -> None:
 
     assert statuses == ["SUCCESSFUL", "FAILED"]
     assert [group.name for group in Group.objects.all()] == ["kept"]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_commit_hook_does_not_fail_a_task_that_has_committed(
+    define: Define, caplog: pytest.LogCaptureFixture
+) -> None:
+    source = """
+        @task(once=True, on_error={KeyError: "fail"})
+        def job():
+            transaction.on_commit(lambda: {}["hook"])
+            return Group.objects.create(name="kept").name
+    """
+
+    result = define(source, Group=Group, transaction=transaction).job.apply()
+
+    assert (result.status, result.return_value) == ("SUCCESSFUL", Group.objects.get().name)
+    [record] = [record for record in caplog.records if record.levelname == "ERROR"]
+    assert (record.action, record.exc_info[0]) == ("failed_when_done", KeyError)
+
+
+@pytest.mark.parametrize("body", ["yield", "return asyncio.sleep(0)"])
+def test_task_whose_body_has_not_run_fails(define: Define, body: str) -> None:
+    result = define(f"@task\ndef job(): {body}", asyncio=asyncio).job.apply()
+
+    assert (result.status, result.errors[0].exception_class) == ("FAILED", HandlerError)
+
+
+@dataclasses.dataclass(frozen=True)
+class FrozenError(Exception):
+    pass
+
+
+def test_frozen_error_is_not_masked_by_a_context_manager(define: Define) -> None:
+    @contextlib.contextmanager
+    def lock() -> Any:
+        yield
+
+    source = "@task\ndef job():\n    with lock(): raise FrozenError"
+
+    result = define(source, lock=lock, FrozenError=FrozenError).job.apply()
+
+    assert result.errors[0].exception_class is FrozenError
 
 
 async def test_cancelling_aapply_reaches_its_caller(define: Define) -> None:

@@ -12,27 +12,9 @@ from typing import Any
 
 from groupqueue.core.delivery import current_delivery
 from groupqueue.core.exception_chains import get_message
-from groupqueue.exceptions import (
-    HandlerError,
-    TaskCancelled,
-)
+from groupqueue.exceptions import TaskCancelled
 from groupqueue.tasks.compat import Task
 from groupqueue.tasks.signatures import check_signature, describe_mismatch
-
-
-def check_has_run(task: Task[..., Any], value: Any) -> None:
-    """Raise HandlerError if calling a task only created a coroutine or generator."""
-    function = inspect.unwrap(task.func)
-    if inspect.iscoroutine(value):
-        value.close()
-        raise HandlerError(
-            f"the task {task.module_path!r} returned a coroutine that was never awaited: the task"
-            " and all of its decorators must use async def and await"
-        )
-    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-        raise HandlerError(
-            f"the task {task.module_path!r} must not be a generator: its body would never run"
-        )
 
 
 def translate_error(

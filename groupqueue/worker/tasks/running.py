@@ -15,7 +15,6 @@ import os
 import sys
 from collections.abc import Callable
 from functools import partial
-from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, NamedTuple, NoReturn
 
 from asgiref.sync import sync_to_async
@@ -43,6 +42,7 @@ from groupqueue.tasks.compat import (
     task_backends,
     task_started,
 )
+from groupqueue.tasks.lazy_values import LAZY_TYPES, check_has_run
 from groupqueue.tasks.loading import load_task
 from groupqueue.tasks.progress import redis_threads
 from groupqueue.tasks.running import arun, run
@@ -50,13 +50,7 @@ from groupqueue.worker.execution import stray_loops, task_progress
 from groupqueue.worker.execution.failures import message_declined
 from groupqueue.worker.execution.sync_to_async_threads import detach_stray_loop
 from groupqueue.worker.tasks.attempt_status import Attempt, recover_result
-from groupqueue.worker.tasks.call_errors import (
-    check_has_run,
-    translate_error,
-)
-
-_LAZY_TYPES = (CoroutineType, GeneratorType, AsyncGeneratorType)
-"""If a task returns one of these, its body may not have run."""
+from groupqueue.worker.tasks.call_errors import translate_error
 
 
 class _Variant(NamedTuple):
@@ -159,7 +153,7 @@ def _run(
             current_delivery.reset(token)
             if delivery.reporter:
                 delivery.reporter.close()
-        if issubclass(type(value), _LAZY_TYPES):
+        if issubclass(type(value), LAZY_TYPES):
             check_has_run(task, value)
         attempt.keep(value)  # Before the commit, since a commit hook may fail or hang.
         return True
@@ -209,7 +203,7 @@ async def _arun(
             current_delivery.set(None)  # reset() fails if the coroutine is garbage collected.
             if delivery.reporter:
                 await _call_sync(delivery.reporter.close, uses_redis=True, has_receivers=False)
-        if issubclass(type(value), _LAZY_TYPES):
+        if issubclass(type(value), LAZY_TYPES):
             check_has_run(task, value)
         attempt.keep(value)  # Before the commit, since a commit hook may fail or hang.
         return True
