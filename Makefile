@@ -13,6 +13,7 @@ EXAMPLES ?= 1000
 TIMES ?= 20
 ROUNDS ?= 3
 SESSIONS ?= suite servers drivers
+WINDOWS_PYTHON ?= 3.12
 # Two processes per core for the slow tier, whose tests spend about half their time waiting.
 PER_CORE := 2
 AT_ONCE ?= $(shell $(PYTHON) -c 'import os; print($(PER_CORE) * os.cpu_count())')
@@ -33,7 +34,7 @@ TEMPLATES := $(shell find groupqueue demo -name '*.html' 2>/dev/null)
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo demo-admin test test-both test-all test-long test-browser model mutants fuzz soak commits deploys full-redis web-servers cluster matrix matrix-corners prereleases lint format constraints reference docs performance bench bench-workloads scale bench-peers bench-postgresql guard fleet fairness build clean
+.PHONY: help install demo demo-admin test test-both test-all test-long test-browser test-windows model mutants fuzz soak commits deploys full-redis web-servers cluster matrix matrix-corners prereleases lint format constraints reference docs performance bench bench-workloads scale bench-peers bench-postgresql guard fleet fairness build clean
 .NOTPARALLEL:
 
 help: ## List the available targets
@@ -72,7 +73,7 @@ test-all: $(DEV) ## Run all tests on every server and transport
 	GROUPQUEUE_TEST_ALL=1 FUZZ_TIMES=$(TIMES) MODEL_EXAMPLES=$(EXAMPLES) \
 		$(PYTEST) --dist=worksteal tests/model tests/fuzz
 	GROUPQUEUE_TEST_ALL=1 $(MAKE) test-browser
-	$(MAKE) web-servers matrix-corners soak
+	$(MAKE) web-servers test-windows matrix-corners soak
 
 test-long: ## Run the longest tests, including the extended ones that CI leaves out
 	@$(MAKE) --no-print-directory test MARKS=long
@@ -80,6 +81,11 @@ test-long: ## Run the longest tests, including the extended ones that CI leaves 
 test-browser: $(BROWSER) ## Test the admin in Chromium (GROUPQUEUE_TEST_ALL=1 for a large site)
 	sh scripts/chromium
 	$(RUN) -m pytest -m browser tests/browser
+
+test-windows: $(TEST) ## Test on Python for Windows, under wine (WINDOWS_PYTHON=3.11 TESTS=tests/core)
+	sh scripts/wine
+	$(RUN) -m support.wine $(VENV).windows $(WINDOWS_PYTHON) \
+		-m pytest $(ORDER) $(or $(TESTS),@tests/windows/selection.txt)
 
 model: $(TEST) ## Run the model-based tests (EXAMPLES=5000)
 	MODEL_EXAMPLES=$(EXAMPLES) $(RUN) -m pytest tests/model tests/worker/test_lease_table.py \
@@ -127,6 +133,8 @@ lint: $(LINT) ## Check formatting, style, types, import layers and templates
 	$(RUN) -m ruff format --check .
 	$(RUN) -m ruff check .
 	$(RUN) -m mypy
+	$(RUN) -m mypy --config-file= --strict --platform=win32 --follow-imports=skip \
+		--cache-dir=.mypy_cache/windows $(addprefix groupqueue/common/system/,__init__.py windows.py)
 	$(VENV)/bin/lint-imports
 	$(RUN) scripts/check_import_cycles.py
 	$(if $(TEMPLATES),$(RUN) -m djlint --lint --check $(TEMPLATES))
@@ -179,7 +187,7 @@ build: $(DEV) ## Build the sdist and wheel in dist/
 	$(RUN) -m build
 
 clean: ## Remove environments, caches and build output
-	rm -rf $(VENV) $(VENV).tools $(VENV).peers $(VENV).redis $(VENV).mysql $(NOX) build dist htmlcov .coverage .coverage.*
+	rm -rf $(VENV) $(VENV).tools $(VENV).peers $(VENV).redis $(VENV).mysql $(VENV).windows $(NOX) build dist htmlcov .coverage .coverage.*
 	rm -rf .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import atexit
 import os
-import pwd
 import shutil
 import signal
 import socket
@@ -49,7 +48,7 @@ class PostgreSQL:
         self._user = USER if os.geteuid() == 0 else None
         directory.mkdir()
         if self._user:
-            os.chown(directory, pwd.getpwnam(USER).pw_uid, -1)
+            shutil.chown(directory, USER)
         arguments = ("-U", USER, "--auth=trust", "-E", "UTF8", "--no-sync")
         self._run("initdb", "-D", self._data, *arguments).wait()
         self.start()

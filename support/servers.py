@@ -16,7 +16,9 @@ import time
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from pathlib import Path
-from typing import IO, Any, Literal, TypeVar, get_args
+from typing import IO, Any, Literal, NamedTuple, TypeVar, get_args
+from unittest import SkipTest
+from urllib.parse import urlsplit
 
 from groupqueue.transport.embedded import server_binary as valkey_binary
 
@@ -29,6 +31,10 @@ NEWEST_REDIS = Path(__file__).parents[1] / ".venv.redis"
 
 ALL = "GROUPQUEUE_TEST_ALL" in os.environ
 """Set by `make test-all`: use all server kinds, both transports and freshly spawned workers."""
+
+EXTERNAL_URL_ENV_VAR = "GROUPQUEUE_TEST_REDIS"
+EXTERNAL_URL = os.environ.get(EXTERNAL_URL_ENV_VAR, "")
+"""A disposable Valkey server on loopback, for Windows, where the tests can't start one."""
 
 DEADLINE_SECONDS = 60.0
 # Below the ephemeral range, so that the OS doesn't assign a port between probing and binding it.
@@ -44,12 +50,22 @@ class UnsafeRead(AssertionError):
     """A test read something that a background thread may not have written yet."""
 
 
+class ExternalServer(NamedTuple):
+    """The server at `EXTERNAL_URL`, which the tests may flush but can't control."""
+
+    kind: Kind = "valkey"
+    url: str = EXTERNAL_URL
+    port: int | None = urlsplit(EXTERNAL_URL).port
+
+
 def available_kinds() -> list[Kind]:
     """Return the server kinds to test against, the default first.
 
     `GROUPQUEUE_TEST_SERVERS` can list required kinds, separated by commas. Otherwise, use the
     first available kind, or all available kinds under `make test-all`.
     """
+    if EXTERNAL_URL:
+        return [ExternalServer().kind]
     requested = os.environ.get("GROUPQUEUE_TEST_SERVERS", "")
     names = [name.strip() for name in requested.split(",") if name.strip()]
     if unknown := set(names) - set(KINDS):
@@ -151,6 +167,8 @@ def start_server(
     kind: Kind, directory: Path, *, extra_args: Sequence[str] = (), port: int | None = None
 ) -> Server:
     """Start a server with its data in `directory`, and wait until it responds."""
+    if EXTERNAL_URL:
+        raise SkipTest(f"needs a server of its own, but {EXTERNAL_URL_ENV_VAR} is set")
     return Server(kind, server_program(kind), directory, port or free_port(), extra_args)
 
 

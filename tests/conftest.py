@@ -29,6 +29,8 @@ from groupqueue.worker import tasks as worker_tasks
 from support.servers import (
     ALL,
     DEADLINE_SECONDS,
+    EXTERNAL_URL,
+    ExternalServer,
     Kind,
     Server,
     available_kinds,
@@ -55,6 +57,8 @@ class Servers:
         self._started: dict[Kind, Server] = {}
         self.default_kind = available_kinds()[0]
         """The kind of server used by the test settings."""
+        if EXTERNAL_URL:
+            self._started[self.default_kind] = ExternalServer()
 
     def get(self, kind: Kind) -> Server:
         """Return the shared server of this kind."""
@@ -70,9 +74,11 @@ class Servers:
                 client.flushall()
 
     def stop(self) -> None:
-        while self._started:
+        while self._started and not EXTERNAL_URL:
             self._started.popitem()[1].stop()
 
+
+collect_ignore = [] if sys.platform == "win32" else ["windows"]
 
 _servers = pytest.StashKey[Servers]()
 # Run these slow suites first, so that the xdist workers finish at about the same time.
@@ -93,7 +99,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
     config.pluginmanager.register(tiers)
     # Background jobs ignore SIGINT, and nohup ignores SIGHUP. Subprocesses would inherit that.
-    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+    if hasattr(signal, "SIGHUP") and signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
         signal.signal(signal.SIGHUP, lambda *_: None)
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -51,13 +51,15 @@ def blocks(text: str, language: str | None = None) -> list[Block]:
 
 def run_examples(page: Path) -> list[dict[str, Any]]:
     """Execute the Python blocks that have no filename comment. Return their namespaces."""
-    return [block.run() for block in blocks(page.read_text(), "python") if not block.path]
+    return [block.run() for block in blocks(page.read_text("utf-8"), "python") if not block.path]
 
 
 def section(page: Path, heading: str) -> str:
     """Return the text under a second-level heading."""
     match = re.search(
-        rf"^## {re.escape(heading)}\n(.*?)(?=^## |\Z)", page.read_text(), re.MULTILINE | re.DOTALL
+        rf"^## {re.escape(heading)}\n(.*?)(?=^## |\Z)",
+        page.read_text("utf-8"),
+        re.MULTILINE | re.DOTALL,
     )
     assert match, f"{page.name} has no section {heading!r}"
     return match[1]
@@ -78,13 +80,13 @@ def coded(text: str) -> list[str]:
 
 def links(page: Path) -> Iterator[str]:
     """Yield the targets of a page's links."""
-    prose = re.sub(r"`[^`\n]+`", "code", _strip_blocks(page.read_text()))
+    prose = re.sub(r"`[^`\n]+`", "code", _strip_blocks(page.read_text("utf-8")))
     yield from re.findall(r"\[[^\]]+\]\(([^)\s]+)\)", prose)
 
 
 def anchors(page: Path) -> set[str]:
     """Return the GitHub-style anchors of a page's headings."""
-    headings = re.findall(r"^#+ (.+)$", _strip_blocks(page.read_text()), re.MULTILINE)
+    headings = re.findall(r"^#+ (.+)$", _strip_blocks(page.read_text("utf-8")), re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 

@@ -11,13 +11,15 @@ import functools
 import ipaddress
 import os
 import socket
+import sys
 import tempfile
+import traceback
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from support.servers import is_reserved
+from support.servers import ExternalServer, is_reserved
 
 RECORD_ENV_VAR = "GROUPQUEUE_TEST_REFUSALS"
 LOOPBACK = ("127.0.0.1", "::1", "localhost")
@@ -63,11 +65,23 @@ def guard(function: Callable[..., Any], check: Callable[..., None]) -> Callable[
 
 def check_connection(client: socket.socket, address: Any) -> None:
     """Allow only reserved loopback ports, and Unix sockets in the temporary directory."""
-    if client.family == socket.AF_UNIX:
+    if client.family == getattr(socket, "AF_UNIX", None):
         if not os.path.realpath(os.fsdecode(address)).startswith(SOCKET_DIRECTORY):
             _refuse(address)
-    elif address[0] not in LOOPBACK or not is_reserved(address[1]):
+    elif address[0] not in LOOPBACK or not _is_known_port(address[1]):
         _refuse(f"{address[0]}:{address[1]}")
+
+
+def _is_known_port(port: int) -> bool:
+    return port == ExternalServer().port or is_reserved(port) or _is_socket_pair()
+
+
+def _is_socket_pair() -> bool:
+    """Return whether `socketpair()` is connecting. Windows implements it with a loopback port."""
+    return any(
+        frame.f_globals is vars(socket) and frame.f_code.co_name.endswith("socketpair")
+        for frame, _ in traceback.walk_stack(sys._getframe())
+    )
 
 
 def _check_lookup(host: str | bytes | None, *_: object, **__: object) -> None:

@@ -12,13 +12,13 @@ import uuid
 from importlib.util import find_spec
 from pathlib import Path
 
-from support.servers import free_port
+from support.servers import EXTERNAL_URL, free_port
 from tests import network_guard
 
 # Each pytest-xdist worker has its own server and directory.
 PART = os.environ.get("PYTEST_XDIST_WORKER", "").upper()
 if f"GROUPQUEUE_TEST_URL{PART}" not in os.environ:
-    os.environ[f"GROUPQUEUE_TEST_URL{PART}"] = f"redis://127.0.0.1:{free_port()}/0"
+    os.environ[f"GROUPQUEUE_TEST_URL{PART}"] = EXTERNAL_URL or f"redis://127.0.0.1:{free_port()}/0"
 SERVER_URL = os.environ[f"GROUPQUEUE_TEST_URL{PART}"]
 DIRECTORY = Path(
     os.environ.setdefault(

@@ -63,7 +63,12 @@ def test_workflow_has_a_job_for_each_step() -> None:
 
 @pytest.mark.skipif(not (ROOT / ".ci").exists(), reason="this isn't a complete checkout")
 def test_actions_run_on_node_24() -> None:
-    first_versions = {"actions/checkout": 5, "mamba-org/setup-micromamba": 3}
+    first_versions = {
+        "actions/checkout": 5,
+        "actions/setup-python": 6,
+        "mamba-org/setup-micromamba": 3,
+        "Vampire/setup-wsl": 7,
+    }
     text = "".join(path.read_text() for path in (ROOT / ".github").rglob("*.yml"))
     used = re.findall(r"uses: (\S+)@v(\d+)", text)
 

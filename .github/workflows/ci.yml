@@ -34,3 +34,40 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
       - run: .ci/run ${{ matrix.step }}
+
+  windows:
+    runs-on: windows-latest
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      # There is no server for Windows. WSL 1 shares the loopback interface with its host.
+      - uses: Vampire/setup-wsl@v7
+        with:
+          distribution: Ubuntu-24.04
+          additional-packages: redis-server
+          wsl-version: 1
+      - run: wsl --exec redis-server --bind 127.0.0.1 --port 16379 --dir /tmp --appendonly yes --daemonize yes
+      - run: python -m venv .venv
+      - run: .venv/Scripts/python -m pip install --constraint constraints.txt --editable ".[dev-test]"
+      - run: .venv/Scripts/python -m pytest "@tests/windows/selection.txt"
+        env:
+          GROUPQUEUE_TEST_REDIS: redis://127.0.0.1:16379/0
+          GROUPQUEUE_TEST_DATABASE_PATH: none # The tests can't start database servers here.
+
+  macos:
+    runs-on: macos-latest
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - run: make demo test

@@ -1,5 +1,5 @@
-# The checks that are too long for every change: the extended tests, coverage, and every server and
-# transport.
+# The checks that are too long for every change: the extended tests, coverage, every server and
+# transport, and Python for Windows under wine.
 name: Weekly
 
 on:

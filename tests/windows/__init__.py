@@ -1,0 +1,1 @@
+"""Tests that only run on Windows. `make test-windows` runs them under wine."""

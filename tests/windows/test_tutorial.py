@@ -1,0 +1,85 @@
+"""Follow the README and the tutorial, with SQLite and with PostgreSQL."""
+
+from __future__ import annotations
+
+import html
+import re
+import urllib.request
+
+import pytest
+
+from support.servers import free_port
+from tests.markdown import README, blocks
+from tests.windows.site import TIMEOUT_SECONDS, TUTORIAL, Site, get_commands
+from tests.worker.databases import DATABASE_PARAMS
+
+pytestmark = pytest.mark.timeout(900)
+
+SIGN_IN = """
+from django.contrib import auth
+from django.http import HttpResponse
+
+def sign_in(request):
+    auth.login(request, auth.get_user_model().objects.create_superuser("admin"))
+    return HttpResponse()
+
+urlpatterns += [path("sign-in/", sign_in)]
+"""
+MAX_ADMIN_PAGES = 12
+
+
+class Browser:
+    def __init__(self, port: int) -> None:
+        self._url = f"http://127.0.0.1:{port}"
+        no_proxy = urllib.request.ProxyHandler({})
+        self._opener = urllib.request.build_opener(no_proxy, urllib.request.HTTPCookieProcessor())
+
+    def open(self, path: str, data: bytes | None = None) -> str:
+        with self._opener.open(self._url + path, data, TIMEOUT_SECONDS) as response:
+            return response.read().decode()
+
+    def crawl_admin(self) -> set[str]:
+        """Follow the links to groupqueue's pages, and return their paths."""
+        pending, seen = ["/admin/"], set()
+        while pending and len(seen) < MAX_ADMIN_PAGES:
+            link = pending.pop(0)
+            path = link.partition("?")[0]
+            if path not in seen:
+                seen.add(path)
+                links = re.findall(r'href="(/admin/groupqueue/[^"#]+)', self.open(link))
+                pending += map(html.unescape, links)
+        return seen
+
+
+@pytest.mark.parametrize("database", DATABASE_PARAMS)
+def test_readme_and_tutorial(site: Site, database: str, request: pytest.FixtureRequest):
+    if database == "postgresql":
+        request.getfixturevalue("postgresql")
+    _install, _startapp, migrate, _worker = get_commands(README, "Getting started")
+    runserver, run_worker, *requests = get_commands(TUTORIAL, "Run a worker")
+    [calls] = [block for block in blocks(README.read_text("utf-8"), "python") if not block.path]
+    [expected] = blocks(TUTORIAL.read_text("utf-8"), "text")
+    site.append("mysite/urls.py", SIGN_IN)
+    port = free_port()
+    browser = Browser(port)
+
+    site.run("python manage.py check --fail-level WARNING")
+    site.run(migrate)
+    site.run("python manage.py shell -c", calls.text)
+    with site.start(runserver, f"127.0.0.1:{port}") as web, site.start(run_worker) as worker:
+        worker.wait_for("charging 250 for order 17", "order-17 shipped by DHL")
+        web.wait_for("Quit the server")
+        for line in requests:
+            browser.open(line.partition(":8000")[2], b"")
+        worker.wait_for(*expected.text.splitlines())
+
+        browser.open("/sign-in/")
+        assert len(browser.crawl_admin()) >= 5
+        for command in get_commands(TUTORIAL, "Inspect the queue"):
+            site.run(command)
+
+        web.type("Ctrl-C")
+        worker.type("Ctrl-C")
+        web.wait()
+        assert worker.wait() == 0
+        assert "KeyboardInterrupt" not in worker.output

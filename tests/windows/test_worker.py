@@ -1,0 +1,108 @@
+"""Run workers in a console, through failures, reloads, breakpoints and Ctrl-C."""
+
+from __future__ import annotations
+
+import _winapi
+import contextlib
+import ctypes
+import re
+from collections.abc import Iterator
+
+import pytest
+
+from tests.windows.site import Console, Site
+
+pytestmark = pytest.mark.timeout(900)
+
+WORKER = "python manage.py run_group_workers"
+BANNER = "stop with Ctrl-C"
+
+not_under_wine = pytest.mark.skipif(
+    hasattr(ctypes.WinDLL("ntdll"), "wine_get_version"), reason="wine can't send Ctrl-Break"
+)
+
+
+def is_running(pid: int) -> bool:
+    try:
+        handle = _winapi.OpenProcess(_winapi.SYNCHRONIZE, False, pid)
+    except OSError:
+        return False
+    try:
+        return _winapi.WaitForSingleObject(handle, 0) == _winapi.WAIT_TIMEOUT
+    finally:
+        _winapi.CloseHandle(handle)
+
+
+def find_number(console: Console, label: str) -> int:
+    """Wait for a task to print a number after a label, and return the number."""
+    console.wait_for(label, "\n")
+    return int(re.search(rf"{label}(\d+)", console.output)[1])
+
+
+@contextlib.contextmanager
+def run_worker(site: Site, *arguments: str) -> Iterator[Console]:
+    """Run a worker within the block, and then check that Ctrl-C stops it."""
+    with site.start(WORKER, *arguments) as worker:
+        yield worker
+        worker.type("Ctrl-C")
+        assert worker.wait() == 0
+        assert "KeyboardInterrupt" not in worker.output
+
+
+def test_retries_async_tasks_crashes_and_schedules(site: Site):
+    site.append("shop/tasks.py", '@task(every=1)\ndef tick(): print("ticked")')
+    site.enqueue_at_start("flaky.enqueue(); pause.enqueue(); crash.enqueue()")
+
+    with run_worker(site, "--processes", "2") as worker:
+        for text in ("retried", "awaited", "survived the crash", "ticked"):
+            worker.wait_for(text)
+
+
+def test_timeout_kills_subprocesses(site: Site):
+    site.enqueue_at_start("hang.enqueue('subprocess')")
+
+    with run_worker(site) as worker:
+        pid = find_number(worker, "subprocess=")
+        worker.wait_for("survived the timeout")
+
+        assert not is_running(pid)
+
+
+def test_timeout_ends_a_task_that_holds_the_gil(site: Site):
+    site.enqueue_at_start("hang.enqueue('gil')")
+
+    with run_worker(site) as worker:
+        worker.wait_for("killed its unresponsive process", "survived the timeout")
+
+
+def test_memory_limit_replaces_the_process(site: Site):
+    site.enqueue_at_start("grow.enqueue()")
+
+    with run_worker(site, "--max-memory-per-child", "350M") as worker:
+        worker.wait_for("of memory, which exceeds --max-memory-per-child")
+
+
+@pytest.mark.parametrize("key", ["Ctrl-C", pytest.param("Ctrl-Break", marks=not_under_wine)])
+def test_stop_key_lets_the_running_task_finish(site: Site, key: str):
+    site.enqueue_at_start("wait_for_file.enqueue()")
+
+    with site.start(WORKER) as worker:
+        worker.wait_for("waiting in")
+        worker.type(key)
+        worker.wait_for("waiting in", "stopping")
+        (site.folder / "finish").touch()
+
+        assert worker.wait() == 0
+        assert "1 processed, 0 failed, 0 restarts" in worker.output
+
+
+def test_processes_take_turns_at_breakpoints(site: Site):
+    site.enqueue_at_start("debug.enqueue(1); debug.enqueue(2)")
+
+    with run_worker(site, "--processes", "2") as worker:
+        for turn in (1, 2):
+            worker.wait_for(*["(Pdb)", "value", "resumed"] * (turn - 1), "(Pdb)")
+            worker.type("print('val' + 'ue', number * 11)")
+            worker.type("continue")
+        for number in (1, 2):
+            worker.wait_for(f"value {number * 11}", f"resumed {number}")
