@@ -53,6 +53,20 @@ def test_byte_order_mark_is_ignored(helper: QueueHelper, monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize(
+    ("text", "encoding"), [("Zoë あ", "utf-8"), ("Zoë あ", "utf-8-sig"), ("Zoë", "cp1252")]
+)
+def test_piped_payload_is_read_as_utf_8_if_possible(
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch, text: str, encoding: str
+) -> None:
+    pipe = io.BytesIO(f'"{text}"'.encode(encoding))
+    # This is how Python opens a redirected standard input on Windows.
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(pipe, "cp1252", "surrogateescape"))
+
+    assert run_cli("edit", "g", "-", "--yes").code == 0
+    assert helper.waiting("g") == [text]
+
+
+@pytest.mark.parametrize(
     ("assignments", "changes"),
     [
         (["zip=12345", "total=2.5"], {"zip": "12345", "total": 2.5}),

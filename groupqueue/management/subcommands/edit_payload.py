@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 
 from django.core.management.base import CommandError, CommandParser
@@ -60,6 +61,10 @@ def _read_stdin(queue: Queue) -> str:
         raise CommandError(f"Cannot read stdin: {error}", returncode=EXIT_USAGE) from None
     if len(text) > max_length:
         raise CommandError(f"The payload is {describe_limit(max_length)}.", returncode=EXIT_USAGE)
+    # Python decodes a pipe with the locale's encoding, such as cp1252 on Windows, but JSON is
+    # usually UTF-8.
+    with contextlib.suppress(UnicodeError):
+        text = text.encode(sys.stdin.encoding or "utf-8", "surrogateescape").decode("utf-8")
     return text.removeprefix("\ufeff")  # Windows programs may write a byte order mark.
 
 
