@@ -3,9 +3,9 @@
 An error's payload has exactly the fields of Django's `TaskError`, because some releases pass it to
 that class. Everything else is in its headers.
 
-A shortened entry is still a complete error, so every release can read it. It has the end of its
-traceback, and a header with the digest of the whole. If another entry has a traceback with that
-digest, nothing is lost.
+A shortened entry is still a complete error, so every release can read it. It has the start of its
+message, the end of its traceback, and a header with the digest of the whole traceback. If another
+entry has a traceback with that digest, nothing is lost.
 """
 
 from __future__ import annotations
@@ -54,11 +54,8 @@ def encode_error(error: StoredError, topic: str, codec: Codec) -> bytes:
 def read_errors(entries: Sequence[TaskEvent], codec: Codec) -> list[tuple[TaskEvent, StoredError]]:
     """Return the failed attempts and their errors, with the repeated tracebacks restored."""
     stored = _decode_errors(entries, codec)
-    tracebacks = {_get_digest(error.traceback): error.traceback for _, error in stored}
-    return [
-        (entry, error._replace(traceback=tracebacks.get(error.digest, error.traceback)))
-        for entry, error in stored
-    ]
+    by_digest = {_get_digest(error.traceback): error for _, error in stored}
+    return [(entry, _restore(error, by_digest.get(error.digest))) for entry, error in stored]
 
 
 def is_declined(record: TaskRecord, codec: Codec) -> bool:
@@ -115,10 +112,20 @@ def _decode_error(detail: bytes, codec: Codec) -> StoredError:
         return StoredError("groupqueue.exceptions.CorruptMessage", text, message=text)
 
 
+def _restore(error: StoredError, whole: StoredError | None) -> StoredError:
+    """Undo the shortening of an error, given another one with the same traceback."""
+    if whole is None:
+        return error
+    # A very long message starts before the stored part of the traceback, so it may differ.
+    message = whole.message if whole.message.startswith(error.message) else error.message
+    return error._replace(traceback=whole.traceback, message=message)
+
+
 def _encode_summary(error: StoredError, topic: str, codec: Codec) -> bytes:
     summary = error._replace(
         traceback=f"[Shortened] ...{error.traceback[-SUMMARY_CHARACTERS:]}",
         digest=_get_digest(error.traceback),
+        message=error.message[:SUMMARY_CHARACTERS],
     )
     return encode_error(summary, topic, codec)
 
