@@ -128,7 +128,11 @@ def gather_statistics(rows_left: int) -> None:
 @pytest.mark.parametrize(
     "rows_seen", [1, *(pytest.param(n, marks=pytest.mark.long) for n in (0, 2))]
 )
-def test_cost_is_independent_of_the_backlog_and_the_statistics(rows_seen, snapshots) -> None:
+def test_cost_is_independent_of_the_backlog_and_the_statistics(
+    rows_seen, snapshots, monkeypatch
+) -> None:
+    # A slow machine would otherwise leave thousands of rows for the polls that are measured.
+    monkeypatch.setattr("groupqueue.outbox.commit_times.MAX_SECONDS_AFTER_COMMIT", 300)
     gather_statistics(rows_seen)
     queue, table = get_queue(), new_relay()
     record("once", once=True)
