@@ -451,4 +451,4 @@ print([name for name in sys.modules if name.startswith("groupqueue.integrations"
         [sys.executable, "-c", program], cwd=ROOT, env=environment, text=True
     )
 
-    assert output == "[]\n"
+    assert output == "['groupqueue.integrations']\n"

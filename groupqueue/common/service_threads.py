@@ -9,7 +9,6 @@ from collections.abc import Callable
 from types import MethodType
 from typing import Generic, Protocol, TypeVar
 
-from groupqueue.common import thread_state
 from groupqueue.common.trace_suppression import suppress_tracing
 
 T = TypeVar("T", bound=threading.Thread)
@@ -65,6 +64,8 @@ class ServiceThread(threading.Thread):
         super().start()
 
     def _track(self, run: Callable[[], None]) -> None:
+        from groupqueue.common import thread_state  # noqa: PLC0415 - loads Django
+
         _threads.add(self)
         try:
             thread_state.activate_startup_state()

@@ -26,7 +26,7 @@ C_FORK = """
 import ctypes, os, signal, django
 django.setup()
 from groupqueue import handler, publish
-from groupqueue.worker import os_signals
+from groupqueue.common import os_signals
 from tests.worker.local_worker import LocalWorker
 
 @handler("fork")
