@@ -112,10 +112,11 @@ def test_error_has_its_message(
     assert {plain} == {stored}
 
 
-def test_shortened_errors_keep_their_messages(define: Define) -> None:
+def test_message_is_only_shortened_with_its_traceback(define: Define) -> None:
     errors = fail_with(define, "abcb").errors
 
-    assert [error.message for error in errors] == [letter * 1000 for letter in "abcb"]
+    assert [error.message for error in errors] == ["a" * 1000, "b" * 1000, "c" * 200, "b" * 1000]
+    assert ["[Shortened]" in error.traceback for error in errors] == [False, False, True, False]
 
 
 def test_error_of_an_earlier_release_has_an_empty_message(
