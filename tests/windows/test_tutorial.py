@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import html
 import re
+import subprocess
 import urllib.request
 
 import pytest
@@ -83,3 +84,21 @@ def test_readme_and_tutorial(site: Site, database: str, request: pytest.FixtureR
         web.wait()
         assert worker.wait() == 0
         assert "KeyboardInterrupt" not in worker.output
+
+
+def test_output_that_the_code_page_lacks_is_escaped(site: Site):
+    site.append("shop/handlers.py", '@handler("日本")\ndef japan(delivery): ...')
+
+    assert r"\u65e5\u672c" in site.run("python manage.py run_group_workers --burst")
+
+
+def test_closed_pipe_ends_a_command_quietly(site: Site):
+    command = site.parse("python manage.py group_queues watch --every 0.1")
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+
+    with subprocess.Popen(command, cwd=site.folder, env=site.environment, **pipes) as process:
+        process.stdout.readline()
+        process.stdout.close()
+
+        assert process.stderr.read() == b""
+        assert process.wait() == 0

@@ -5,12 +5,15 @@ from __future__ import annotations
 import _winapi
 import contextlib
 import ctypes
+import http.client
 import re
 from collections.abc import Iterator
 
 import pytest
 
-from tests.windows.site import Console, Site
+from support.servers import free_port, wait_until
+from tests.windows.site import TIMEOUT_SECONDS, Console, Site
+from tests.worker.databases import PostgreSQL, requires_postgresql
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -75,11 +78,45 @@ def test_timeout_ends_a_task_that_holds_the_gil(site: Site):
         worker.wait_for("killed its unresponsive process", "survived the timeout")
 
 
+@requires_postgresql
+def test_timeout_ends_a_running_query(site: Site, postgresql: PostgreSQL):
+    site.run("python manage.py migrate")
+    site.enqueue_at_start("hang.enqueue('query')")
+
+    with run_worker(site) as worker:
+        session = find_number(worker, "session=")
+        worker.wait_for("survived the timeout")
+
+        wait_until(lambda: not postgresql.count_sessions([session]), "the end of the session")
+
+
 def test_memory_limit_replaces_the_process(site: Site):
     site.enqueue_at_start("grow.enqueue()")
 
     with run_worker(site, "--max-memory-per-child", "350M") as worker:
         worker.wait_for("of memory, which exceeds --max-memory-per-child")
+
+
+def test_reload_survives_an_error_and_keeps_the_http_port(site: Site):
+    port = free_port()
+    settings = site.folder / "mysite/settings.py"
+    original = settings.read_bytes()
+    site.enqueue_at_start("pause.enqueue()")
+
+    with run_worker(site, "--reload", "--http", f"127.0.0.1:{port}") as worker:
+        worker.wait_for("awaited")
+        site.append("shop/tasks.py", '@task(every=1)\ndef added(): print("ran the new task")')
+        worker.wait_for("ran the new task")
+
+        site.append("mysite/settings.py", "syntax error")
+        worker.wait_for("waiting for a code change")
+        settings.write_bytes(original)
+        worker.wait_for("waiting for a code change", BANNER)
+
+        probe = http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_SECONDS)
+        with contextlib.closing(probe):
+            probe.request("GET", "/metrics")
+            assert probe.getresponse().status == 200
 
 
 @pytest.mark.parametrize("key", ["Ctrl-C", pytest.param("Ctrl-Break", marks=not_under_wine)])
@@ -96,6 +133,27 @@ def test_stop_key_lets_the_running_task_finish(site: Site, key: str):
         assert "1 processed, 0 failed, 0 restarts" in worker.output
 
 
+def test_second_ctrl_c_interrupts_the_running_task(site: Site):
+    site.enqueue_at_start("wait_for_file.enqueue()")
+
+    with run_worker(site, "--shutdown-timeout", "3600") as worker:
+        pid = find_number(worker, "waiting in ")
+        worker.type("Ctrl-C")
+        worker.wait_for("waiting in", "stopping")
+
+    assert not is_running(pid)
+
+
+def test_process_exits_after_its_supervisor_is_killed(site: Site):
+    site.enqueue_at_start("wait_for_file.enqueue()")
+    with site.start(WORKER) as worker:
+        pid = find_number(worker, "waiting in ")
+
+    (site.folder / "finish").touch()
+
+    wait_until(lambda: not is_running(pid), "the process's exit", seconds=TIMEOUT_SECONDS)
+
+
 def test_processes_take_turns_at_breakpoints(site: Site):
     site.enqueue_at_start("debug.enqueue(1); debug.enqueue(2)")
 
@@ -106,3 +164,12 @@ def test_processes_take_turns_at_breakpoints(site: Site):
             worker.type("continue")
         for number in (1, 2):
             worker.wait_for(f"value {number * 11}", f"resumed {number}")
+
+
+def test_breakpoint_is_skipped_without_a_console(site: Site):
+    site.enqueue_at_start("debug.enqueue(1)")
+
+    output = site.run(WORKER, "--burst")
+
+    assert "Skipping the breakpoint" in output
+    assert "resumed 1" in output
