@@ -101,6 +101,7 @@ def test_error_has_its_message(
     define: Define, caplog: pytest.LogCaptureFixture, error: Exception, message: str
 ) -> None:
     caplog.set_level(logging.CRITICAL)  # xdist can't send a captured log with a surrogate.
+    caplog.set_level(logging.CRITICAL, "django.tasks")  # Django's logger has its own level.
     result = define("@task(max_attempts=1)\ndef job(): raise error", error=error).job.enqueue()
     run_until_empty(raise_errors=False)
 
