@@ -19,7 +19,7 @@ from benchmarks.workloads.contenders import CELERY, CONTENDERS, PROCRASTINATE
 from support import stock_site
 from support.stock_site import GROUPQUEUE, NO_QUEUE, Installation, StockSite
 
-ROUNDS = 15
+ROUNDS = 5
 PEERS = {
     CELERY: Installation(
         """
