@@ -236,6 +236,26 @@ assert get_queue().dead_letters().total
     assert late - set(worker.own_modules) <= UNUSED_BY_WORKERS
 
 
+def test_supervisor_imports_what_it_needs_at_its_start(site: StockSite) -> None:
+    site.migrate()
+
+    site.run(f"""
+import mysite.wsgi
+from groupqueue.worker.supervisor.main import Supervisor
+from watching import watcher
+
+def run(supervisor, announce, run=Supervisor.run):
+    watcher.is_strict = True
+    return run(supervisor, announce)
+
+Supervisor.run = run
+{stock_site.WORKER}
+watcher.save()
+""")
+
+    assert read_imports(site) == []
+
+
 def find_late_imports(module: str) -> Iterator[str]:
     """Yield the modules of groupqueue that a module's functions import."""
     path = find_source(module)

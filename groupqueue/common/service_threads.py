@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable
 from types import MethodType
-from typing import Generic, Protocol, TypeVar
+from typing import ClassVar, Generic, Protocol, TypeVar
 
 from groupqueue.common.trace_suppression import suppress_tracing
 
@@ -33,6 +33,9 @@ class ServiceThread(threading.Thread):
     # At a breakpoint, debugpy suspends all other threads, and leases would expire.
     pydev_do_not_trace = True
     is_pydev_daemon_thread = True
+
+    initializer: ClassVar[Callable[[], None] | None] = None
+    """What each thread calls before it starts its work."""
 
     def __init__(
         self,
@@ -64,11 +67,10 @@ class ServiceThread(threading.Thread):
         super().start()
 
     def _track(self, run: Callable[[], None]) -> None:
-        from groupqueue.common import thread_state  # noqa: PLC0415 - loads Django
-
         _threads.add(self)
         try:
-            thread_state.activate_startup_state()
+            if ServiceThread.initializer:
+                ServiceThread.initializer()
             with suppress_tracing():
                 run()
         except BaseException:

@@ -15,6 +15,7 @@ from typing import Any
 
 from django.core.cache import caches
 
+from groupqueue.common.service_threads import ServiceThread
 from groupqueue.common.thread_state import ThreadState, activate_startup_state
 
 _MUTABLE_TYPES = (decimal.Context, dict)
@@ -38,6 +39,7 @@ def capture_startup_context() -> None:
     """Save the current context and state as those that new threads start with."""
     global _startup_context  # noqa: PLW0603 - set while the process starts
     ThreadState.startup = ThreadState()
+    ServiceThread.initializer = activate_startup_state
     _startup_context = copy_context()
 
 
