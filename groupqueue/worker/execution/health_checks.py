@@ -6,7 +6,6 @@ Here, a *connection* is Django's and a *session* is the driver's.
 from __future__ import annotations
 
 import math
-import select
 import time
 from functools import partial
 from typing import Any
@@ -21,7 +20,6 @@ from groupqueue.database.connection_patches import replace_health_check
 HEALTH_CHECK_INTERVAL_SECONDS = 0.1
 POSTGRESQL_IDLE = 0
 """The `transaction_status` of a working session that has no open transaction."""
-_CAN_POLL = hasattr(select, "poll")  # not on Windows
 
 
 def install_health_check(connection: BaseDatabaseWrapper) -> None:
@@ -45,7 +43,7 @@ class FastHealthCheck:
         self._answered_at = -math.inf
         """The monotonic time of the last successful query."""
         # A project that sets CONN_HEALTH_CHECKS has asked for the query.
-        self._may_skip_query = _CAN_POLL and not connection.settings_dict["CONN_HEALTH_CHECKS"]
+        self._may_skip_query = not connection.settings_dict["CONN_HEALTH_CHECKS"]
 
     def __call__(self) -> bool:
         """Return whether the connection is usable."""
