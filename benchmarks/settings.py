@@ -50,3 +50,7 @@ if os.environ.get("GROUPQUEUE_BENCHMARK_ADMIN"):
     ]
     GROUPQUEUE["default"]["HISTORY"] = {"count": 100_000}
     GROUPQUEUE["mail"] = {"CONNECTION": GROUPQUEUE["default"]["CONNECTION"], "OUTBOX": True}
+    GROUPQUEUE["mail"]["HISTORY"] = GROUPQUEUE["default"]["HISTORY"]
+    TASKS = {
+        "default": {"BACKEND": "groupqueue.tasks.GroupQueueBackend", "QUEUES": list(GROUPQUEUE)}
+    }
