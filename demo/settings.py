@@ -20,7 +20,7 @@ DIRECTORY.mkdir(mode=0o700, parents=True, exist_ok=True)
 SECRET_KEY = "insecure-key-for-the-local-demo-only"  # noqa: S105
 ALLOWED_HOSTS = ["127.0.0.1", "localhost"]
 ROOT_URLCONF = "demo.urls"
-LOGIN_REDIRECT_URL = "admin:index"
+LOGIN_REDIRECT_URL = "/"
 STATIC_URL = "static/"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 USE_TZ = True
@@ -88,5 +88,5 @@ if not IS_REPLAY:
 
 # Django 5.2 has no Tasks framework unless the django-tasks extra is installed.
 if not IS_REPLAY and (find_spec("django.tasks") or find_spec("django_tasks")):
-    INSTALLED_APPS += ["demo.airport"]
+    INSTALLED_APPS += ["demo.airport", "demo.shop"]
     TASKS = {"default": {"BACKEND": "groupqueue.tasks.GroupQueueBackend", "QUEUES": []}}

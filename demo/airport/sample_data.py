@@ -1,28 +1,27 @@
-"""Create the messages, actions and statistics that the admin demo starts with."""
+"""Create the tasks, messages and actions that the admin demo starts with."""
 
 from __future__ import annotations
 
 import datetime
 import logging
-import math
-import random
 import time
-from collections import Counter
+
+from django.db import transaction
 
 from demo.airport import tasks
-from demo.flights.dataset import read_rows
 from demo.settings import GROUPQUEUE
+from demo.shop import tasks as shop
 from groupqueue import Outgoing, get_queue, publish, publish_many
 from groupqueue.actions import bulk, groups
 from groupqueue.actions.base import ActionContext
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
-from groupqueue.transport.connections import get_transport
 
 BOOKINGS = 24
 PAUSED_AIRCRAFT = ("N14228", "N24211")
 PAUSED_BOOKING = "booking-900"
-MINUTES_PER_DAY = 24 * 60
-FIRST_DAY_FLIGHTS = 842
+ORDERS = range(4741, 4761)
+HALTED_ORDER = 4747
+UNCONFIRMED_ORDER = 4750
 STARTUP_TIMEOUT_SECONDS = 60
 
 
@@ -31,11 +30,10 @@ def populate(user: str) -> None:
     for group in PAUSED_AIRCRAFT:
         _pause(group, user, "in the hangar for inspection")
     _pause(PAUSED_BOOKING, user, "waiting for the tour operator")
+    _place_orders()
     _publish_bookings()
     _fill_outbox()
     tasks.announce_delay.enqueue()
-    _simulate_past_traffic("default", messages_per_flight=48)
-    _simulate_past_traffic("mail", messages_per_flight=1)
     _redrive_one_bag(user)
 
 
@@ -55,6 +53,17 @@ def _action_context(name: str, user: str, reason: str) -> ActionContext:
 
 def _pause(group: str, user: str, reason: str) -> None:
     groups.pause(_action_context("pause", user, reason), group, reason)
+
+
+def _place_orders() -> None:
+    """Place orders, one with an expired card and one with an unknown email address."""
+    for number in ORDERS:
+        card = shop.EXPIRED_CARD if number == HALTED_ORDER else "4242"
+        address = shop.UNKNOWN_ADDRESS if number == UNCONFIRMED_ORDER else "alan@example.com"
+        with transaction.atomic():
+            shop.charge.enqueue(number, cents=1999, card=card)
+            shop.ship.enqueue(number)
+            shop.send_confirmation.enqueue(number, to=address)
 
 
 def _publish_bookings() -> None:
@@ -94,26 +103,3 @@ def _redrive_one_bag(user: str) -> None:
         time.sleep(0.1)
     context = _action_context("redrive", user, "the scales were recalibrated")
     bulk.submit_job(context, "redrive", selection, count=1)
-
-
-def _simulate_past_traffic(queue: str, *, messages_per_flight: int) -> None:
-    """Store simulated statistics for the last 24 hours, based on the dataset's first day."""
-    flights = Counter(
-        int(row["scheduled_departure"][11:13]) for row in read_rows(FIRST_DAY_FLIGHTS)
-    )
-    transport, now = get_transport(queue), int(time.time() // 60)
-    noise, backlog = random.Random(0), 0  # noqa: S311 - not used for security
-    with transport.client.pipeline(transaction=False) as pipeline:
-        for minute in range(now - MINUTES_PER_DAY, now):
-            hour = ((minute - now) // 60 + 22) % 24  # End at 22:00 UTC, the afternoon peak.
-            rate = (flights[hour] + 2) * messages_per_flight
-            published = int(rate * noise.uniform(0.85, 1.15))
-            # The backlog rises and falls, and reaches zero just as the real messages arrive.
-            target = int(rate * math.sin((now - 1 - minute) / 13) ** 2)
-            acked = max(0, backlog + published - target)
-            backlog += published - acked
-            retried = noise.randint(0, acked // 15)
-            key = f"{transport.prefix}:stats:{minute}"
-            pipeline.hset(key, mapping={"published": published, "acked": acked, "retried": retried})
-            pipeline.expire(key, MINUTES_PER_DAY * 60)
-        pipeline.execute()

@@ -12,7 +12,6 @@ from django.contrib.staticfiles.handlers import StaticFilesHandler
 from django.core.management import CommandError
 from django.core.servers.basehttp import ThreadedWSGIServer, WSGIRequestHandler
 from django.core.wsgi import get_wsgi_application
-from django.urls import reverse
 
 from demo.flights.dataset import departures, read_rows
 from demo.flights.workers import LOG, fresh_workers
@@ -36,10 +35,10 @@ def run(port: int, seconds: float | None) -> None:
         get_user_model().objects.create_superuser(USERNAME, "", USERNAME)
         sample_data.populate(USERNAME)
         site = start_site(port)
-        page = reverse("admin:groupqueue_groupqueue_changelist")
-        print(f"Queue admin: http://{HOST}:{site.server_port}{page}")
-        print("The graphs are prefilled with a simulated day of traffic.")
-        print("Under Runs, search for ada@example.com. Under Workers, watch an export progress.")
+        print(f"Queue admin: http://{HOST}:{site.server_port}/")
+        print(f"Order {sample_data.HALTED_ORDER} will halt, because its charge fails.")
+        print(f"Search for {sample_data.UNCONFIRMED_ORDER} to find an email that wasn't sent.")
+        print("Under Workers, watch an export progress. The graphs gain a point every minute.")
         print(f"Log in as {USERNAME} with password {USERNAME}. Quit with Ctrl-C.", flush=True)
         flights = _repeat_flights()
         deadline = time.monotonic() + (seconds or float("inf"))

@@ -45,12 +45,14 @@ for site in sites:
 """
 
 ADMIN_PROGRAM = """
+import time
 import django
 django.setup()
 from django.contrib.auth.models import User
 from django.test import Client
 from demo.airport import sample_data
 from demo.flights.workers import fresh_workers
+from groupqueue.transport.connections import get_transport
 from tests.admin.html_parser import Page
 from support.servers import wait_until
 
@@ -61,15 +63,24 @@ TABLES = {
     "group/?group=booking-1": ["history"], "runs/?arguments=ada@&outcome=dead": ["runs"],
     "runs/?name=refresh_board&outcome=superseded": ["runs"],
 }
+started_at = time.time()
 with fresh_workers():
     client = Client(headers={"host": "localhost"})
     client.force_login(User.objects.create_superuser("admin"))
     sample_data.populate("admin")
     get_tables = lambda path: Page(client.get(f"/admin/groupqueue/groupqueue/{path}")).tables
+    get_html = lambda path: client.get(f"/admin/groupqueue/groupqueue/{path}").content.decode()
     for path, names in TABLES.items():
         wait_until(lambda: all(map(get_tables(path).get, names)), f"rows in {path}")
-    for hours in (1, 24):
-        assert get_tables(f"now/?hours={hours}")["trend-0-table"][-1]["Succeeded"].text != "0"
+    wait_until(lambda: "is halted" in get_html("group/?group=order-4747"), "the halted order")
+    calls = [row["Call"].text for row in get_tables("group/?group=order-4747")["messages"]]
+    assert calls == ['charge(4747, cents=1999, card="0069")', "ship(4747)"], calls
+
+    assert client.get("/").url == "/admin/groupqueue/groupqueue/?queue=default"
+    # The statistics only cover the time for which the demo has been running.
+    keys = get_transport().client.keys("*:stats:*")
+    minutes = [int(number) for key in keys if (number := key.rpartition(b":")[2]).isdigit()]
+    assert min(minutes) >= started_at // 60, minutes
 """
 
 WITHOUT_TASKS_PROGRAM = """
