@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -20,13 +21,20 @@ from groupqueue.exceptions import GroupQueueError, InvalidArgument, InvalidMessa
 from groupqueue.outbox.listing import OutboxUnavailable, count_rows
 from groupqueue.periodic import get_schedules
 from groupqueue.transport import connections
+from groupqueue.transport.driver.single_node_client import measure_server_time
 
 MAX_OUTBOX_ROWS_COUNTED = 10_000
+MAX_SERVER_SHARE = 0.01
+"""The share of a server's time that one open page may use by refreshing itself."""
 
 
 def get_live_context(page: str, context: PageContext) -> dict[str, Any]:
     """Return the template context for the part of a page that is refreshed."""
-    blocks, is_available = _get_blocks(PAGES[page], context)
+    with measure_server_time() as busy_us:
+        blocks, is_available = _get_blocks(PAGES[page], context)
+        page_tabs = _page_tabs(page, context, is_available=is_available)
+    usual_seconds = _get_refresh_seconds(page, context)
+    refresh_seconds = _lengthen_interval(usual_seconds, max(busy_us.values(), default=0))
     label = context.queue_name
     if page == OVERVIEW:
         label = str(PAGES[page].label)
@@ -38,7 +46,9 @@ def get_live_context(page: str, context: PageContext) -> dict[str, Any]:
         "is_available": is_available,
         "menu_label": label,
         "tabs": _queue_tabs(page, context),
-        "pages": _page_tabs(page, context, is_available=is_available),
+        "pages": page_tabs,
+        "refresh_seconds": refresh_seconds,
+        "is_refresh_slowed": refresh_seconds > usual_seconds,
     }
 
 
@@ -67,12 +77,11 @@ def get_layout_context(page: str, context: PageContext) -> dict[str, Any]:
         "json_url": json_url,
         "page_url": context.url(page, **context.params),
         "live_url": context.url(page, **context.params, part="live"),
-        "refresh_seconds": _get_refresh_seconds(page, context),
     }
 
 
 def _get_refresh_seconds(page: str, context: PageContext) -> int:
-    """Return how often a page refreshes itself, or 0 for never."""
+    """Return how often a page refreshes itself if it is cheap, or 0 for never."""
     if context.params.get("follow"):  # The user is waiting for the result of an action.
         return 1
     # Don't repeat a search, which may take long.
@@ -85,6 +94,14 @@ def _get_refresh_seconds(page: str, context: PageContext) -> int:
     if page == DASHBOARD and get_hours(context) > 1:  # A day of statistics is slow to read.
         return 60
     return PAGES[page].refresh_seconds
+
+
+def _lengthen_interval(seconds: int, cost_us: int) -> int:
+    """Return the first multiple of a refresh interval that keeps a page within MAX_SERVER_SHARE."""
+    if not seconds:
+        return 0
+    allowed_us = seconds * 1_000_000 * MAX_SERVER_SHARE
+    return seconds * max(1, math.ceil(cost_us / allowed_us))
 
 
 def _queue_tabs(page: str, context: PageContext) -> list[Tab]:

@@ -39,7 +39,6 @@ def test_page_includes_its_auto_refresh_url(
         attributes for _, attributes in page.tags if attributes.get("id") == "groupqueue-live"
     ]
     assert region["data-url"] == f"{page_url}?queue=invoices&part=live"
-    assert region["data-seconds"] == "5"
 
 
 def test_reload_works_without_javascript(

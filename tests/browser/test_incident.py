@@ -93,7 +93,7 @@ def test_refresh_keeps_the_focus_and_typed_filters(sign_in: SignIn) -> None:
     ):
         element.focus()
         page.locator("#errors").evaluate("section => section.classList.add('old')")
-        page.clock.run_for(5000)
+        page.clock.fast_forward("10:00")  # The interval depends on the page's cost.
         expect(page.locator("#errors.old")).to_have_count(0)
 
         expect(element).to_be_focused()

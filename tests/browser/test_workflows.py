@@ -193,7 +193,7 @@ def test_operator_can_rate_limit_and_pause_a_group(root: Page) -> None:
 
 def test_status_line_shows_whether_auto_refresh_is_working(root: Page) -> None:
     def expect_status_after_refresh(text: str) -> None:
-        root.clock.run_for(5000)
+        root.clock.fast_forward("10:00")  # The interval depends on the page's cost.
         root.locator("#groupqueue-status", has_text=text).wait_for()
 
     root.clock.install()
@@ -202,7 +202,7 @@ def test_status_line_shows_whether_auto_refresh_is_working(root: Page) -> None:
     root.route("**/*part=live*", lambda route: route.fulfill(status=503))
     expect_status_after_refresh("Redis is not responding.")
     root.unroute_all()
-    expect_status_after_refresh("Refreshing every 5 s.")
+    expect_status_after_refresh("Refreshing every")
     root.locator("summary", has_text="Data table").first.click()
     expect_status_after_refresh("Not refreshing while")
 

@@ -1,7 +1,8 @@
 // Auto-refreshes a queue page by fetching and replacing its live region.
 //
 // Refreshing is suspended while the tab is hidden, a form is in use or text is selected. Errors are
-// displayed and the request is retried, unless the user has been logged out.
+// displayed and the request is retried, unless the user has been logged out. The server sets the
+// interval with each response, and an error keeps the last one.
 
 const REQUEST_TIMEOUT_MS = 10_000;
 
@@ -9,22 +10,29 @@ const region = document.getElementById("groupqueue-live");
 const statusLabel = document.getElementById("groupqueue-status");
 const toggle = document.getElementById("groupqueue-toggle");
 
-if (region && statusLabel && toggle && Number(region.dataset.seconds)) {
+if (region && statusLabel && toggle && getInterval().ms) {
   let timer = 0;
+  let dueAt = 0;
   let running = false;
   let fetching = false;
 
   const showStatus = (name, isStale) => {
-    statusLabel.textContent = region.dataset[name];
+    statusLabel.textContent = name === "running" ? getInterval().text : region.dataset[name];
     statusLabel.classList.toggle("error", isStale);
     region.classList.toggle("stale", isStale);
   };
 
-  const schedule = () => {
+  const setTimer = () => {
     window.clearTimeout(timer);
     if (running && !document.hidden) {
-      timer = window.setTimeout(refresh, Number(region.dataset.seconds) * 1000);
+      // The system clock may have been set back.
+      timer = window.setTimeout(refresh, Math.min(dueAt - Date.now(), getInterval().ms));
     }
+  };
+
+  const schedule = () => {
+    dueAt = Date.now() + getInterval().ms;
+    setTimer();
   };
 
   const start = () => {
@@ -76,17 +84,18 @@ if (region && statusLabel && toggle && Number(region.dataset.seconds)) {
       refresh();
     }
   });
-  document.addEventListener("visibilitychange", () => {
-    if (document.hidden || !running) {
-      window.clearTimeout(timer);
-    } else {
-      refresh();
-    }
-  });
+  // A tab that becomes visible only refreshes when that is due, so switching tabs adds no load.
+  document.addEventListener("visibilitychange", setTimer);
 
   toggle.hidden = false;
   start();
   schedule();
+}
+
+// Returns the time between refreshes, which is 0 for never, and the text that describes it.
+function getInterval() {
+  const element = document.getElementById("groupqueue-interval");
+  return { ms: Number(element?.dataset.seconds) * 1000, text: element?.textContent.trim() };
 }
 
 // Returns whether the user is interacting with the region, in which case it must not be replaced.

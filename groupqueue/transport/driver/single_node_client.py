@@ -9,9 +9,10 @@ import asyncio
 import contextlib
 import inspect
 import time
-from collections import deque
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections import Counter, deque
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
@@ -44,6 +45,23 @@ _UNDOCUMENTED_METHODS = {
 INTERRUPT_POLL_SECONDS = 0.1
 MAX_INTERRUPT_POLL_SECONDS = 0.5
 
+_busy_us: ContextVar[Counter[Hashable] | None] = ContextVar("busy_us", default=None)
+
+
+@contextmanager
+def measure_server_time() -> Iterator[Counter[Hashable]]:
+    """Add up the microseconds that each server spends on the sync calls in this block.
+
+    The server's own clock is used, so connecting, the network and waiting behind other clients
+    don't count. Neither does a call that gets no reply.
+    """
+    busy_us = Counter[Hashable]()
+    token = _busy_us.set(busy_us)
+    try:
+        yield busy_us
+    finally:
+        _busy_us.reset(token)
+
 
 class Node:
     """Sync connections to one server."""
@@ -58,6 +76,8 @@ class Node:
         if confirmation:
             commands = confirmation.commands(command)
             return self._receive(confirmation.reply, self._execute_pipeline(commands))
+        if (busy_us := _busy_us.get()) is not None:
+            return self._receive(self._execute_timed, command, busy_us)
         if self.direct:
             return self._receive(self.direct.execute, command)
         return self._receive(self.client.execute_command, *command)
@@ -106,6 +126,22 @@ class Node:
         except self._reconnect_errors:
             self.close_idle()
             raise
+
+    def _execute_timed(self, command: Command, busy_us: Counter[Hashable]) -> Any:
+        """Send a command between two TIME commands, and add the difference to `busy_us`."""
+        # The pipeline is sent in one write, so the server runs its commands without a gap.
+        pipeline = self.client.pipeline(transaction=False)
+        pipeline.time()
+        pipeline.execute_command(*command)
+        pipeline.time()
+        started, reply, ended = pipeline.execute(raise_on_error=False)
+        if not isinstance(started, Exception) and not isinstance(ended, Exception):
+            options = self.client.connection_pool.connection_kwargs
+            address = tuple(options.get(name) for name in ("host", "port", "path"))
+            busy_us[address] += _to_microseconds(*ended) - _to_microseconds(*started)
+        if isinstance(reply, Exception):
+            raise reply
+        return reply
 
     def _execute_pipeline(self, commands: Sequence[Command]) -> list[Any]:
         """Send commands in a pipeline, and return the reply or error for each.
@@ -282,6 +318,10 @@ def direct_connections(client: redis.Redis) -> DirectConnections | None:
     if not is_plain or any(pool.connection_kwargs.get(name) for name in _POOL_DEPENDENT_OPTIONS):
         return None
     return DirectConnections(pool) if _is_compatible(pool.connection_class) else None
+
+
+def _to_microseconds(seconds: int, microseconds: int) -> int:
+    return seconds * 1_000_000 + microseconds
 
 
 def _is_compatible(connection_class: type) -> bool:
