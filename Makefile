@@ -34,7 +34,7 @@ TEMPLATES := $(shell find groupqueue demo -name '*.html' 2>/dev/null)
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo demo-admin test test-both test-all test-long test-browser test-windows model mutants fuzz soak commits deploys full-redis web-servers cluster matrix matrix-corners prereleases lint format constraints reference docs performance bench bench-workloads scale bench-peers bench-postgresql guard fleet fairness build clean
+.PHONY: help install demo demo-admin test test-both test-all test-long test-browser test-windows model mutants fuzz soak commits deploys full-redis web-servers cluster matrix matrix-corners prereleases lint format constraints reference screenshots docs performance bench bench-workloads scale bench-peers bench-postgresql guard fleet fairness build clean
 .NOTPARALLEL:
 
 help: ## List the available targets
@@ -151,6 +151,10 @@ constraints: $(NOX)/.made ## Pin new dependencies in constraints.txt (UPGRADE=1 
 
 reference: $(TEST) ## Regenerate the API and command references in docs/reference
 	$(RUN) scripts/reference.py
+
+screenshots: $(BROWSER) ## Retake the screenshots in docs/images while `make demo-admin` is running
+	sh scripts/chromium
+	$(RUN) scripts/screenshots.py
 
 docs: $(DOCS) ## Build the documentation in build/docs
 	NO_COLOR=1 $(RUN) -m sphinx --fail-on-warning --fresh-env --quiet docs build/docs

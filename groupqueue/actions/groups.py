@@ -207,7 +207,7 @@ def _describe_not_retryable(explanation: Explanation) -> str:
 
 def _has_scheduled_messages(queue: Queue, group: str) -> bool:
     """Return whether the group has scheduled messages. Only a limited number are scanned."""
-    query = Query(validate_group(group), limit=1, max_calls=2, sources=["scheduled"])
+    query = Query(validate_group(group), limit=1, max_calls=25, sources=["scheduled"])
     view = queue.partial()
     codec = get_config(queue.name).codec
     matches = view.run(look_up(view.shards, codec, None, query, view.skipped))

@@ -15,7 +15,6 @@ from groupqueue import conf
 from groupqueue.common.time_formats import format_time
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
-from groupqueue.core.calls.common import MAX_LISTED_PER_CALL
 from groupqueue.core.display_names import TASK_TOPICS
 from groupqueue.core.inspection.history_scan import HistoryFilter, HistoryScan, ScannedEntry
 from groupqueue.core.inspection.stored_messages import StoredMessage, decode_body
@@ -24,9 +23,10 @@ from groupqueue.exceptions import ServerUnavailable
 from groupqueue.payloads.matching import PayloadMatcher
 from groupqueue.queues import PartialQueue
 
-MAX_CALLS = 25
-"""The limit for reading the history of each shard. A call returns at most 1 MB."""
+MAX_CALLS = 100
+"""The limit for reading the history of each shard. A call reads about 400 kB."""
 MAX_SECONDS = 5.0
+BODIES_PER_CALL = 400
 
 _NO_BODY = b""
 """The body of a run that has no stored result, or whose arguments aren't needed."""
@@ -159,11 +159,21 @@ def describe_coverage(page: RunPage) -> Iterator[str]:
         yield _("The history goes back to %s.") % format_time(page.recorded_since)
     if page.is_partial:
         yield _("Runs may be missing, because a shard is unavailable or is being resharded.")
+    if page.counts.searched:
+        yield _("Runs whose arguments were searched: %s.") % f"{page.counts.searched:,}"
+    if unsearched := " ".join(describe_unsearched(page)):
+        yield _("The following weren't searched.") + " " + unsearched
+
+
+def describe_unsearched(page: RunPage) -> Iterator[str]:
+    """Yield sentences that count the runs whose arguments couldn't be searched."""
     for count, text in (
-        (page.counts.searched, _("Runs whose arguments were searched: %s.")),
-        (page.counts.expired, _("Not searched because their arguments have expired: %s.")),
-        (page.counts.hidden, _("Not searched because they are hidden or unreadable: %s.")),
-        (page.counts.not_kept, _("Messages and superseded calls, which keep no payload: %s.")),
+        (page.counts.expired, _("Runs whose arguments have expired: %s.")),
+        (page.counts.hidden, _("Runs whose arguments are hidden or unreadable: %s.")),
+        (
+            page.counts.not_kept,
+            _("Finished messages and superseded calls, which keep no payload: %s."),
+        ),
     ):
         if count:
             yield text % f"{count:,}"
@@ -195,7 +205,7 @@ class _Search:
         yield from scan.start()
         while len(self.runs) < self._limit:
             # Without a search text, every entry matches, so take only as many as the page lacks.
-            count = MAX_LISTED_PER_CALL if self._matcher else self._limit - len(self.runs)
+            count = BODIES_PER_CALL if self._matcher else self._limit - len(self.runs)
             batch = yield from scan.take(count)
             bodies = yield from self._read_bodies(batch)
             for index, item in enumerate(batch):
@@ -237,6 +247,9 @@ class _Search:
             return []
 
     def _add_if_matching(self, item: ScannedEntry, body: bytes) -> None:
+        if body and self._matcher and self._matcher.rules_out(body):
+            self.counts.searched += 1
+            return
         message = decode_body(item.entry.id, 0, body, self._codec) if body else None
         run = Run(item.entry, message)
         if self._matcher is None:

@@ -13,7 +13,7 @@ from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Notice, Tab
 from groupqueue.admin.filter_params import get_filter_params
 from groupqueue.admin.graphs import get_hours
-from groupqueue.admin.pages import DASHBOARD, OVERVIEW, PAGES, SEARCH, Page, runs, search
+from groupqueue.admin.pages import DASHBOARD, OVERVIEW, PAGES, SEARCH, Page, runs
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.totals import read_totals
 from groupqueue.core.text_formatting import printable
@@ -68,7 +68,7 @@ def get_layout_context(page: str, context: PageContext) -> dict[str, Any]:
         json_url = context.url(page, **json_params)
     search_label = _("Task, group or id")
     if context.permissions.see_payloads:
-        search_label = _("Task, group, id or email")
+        search_label = _("Task, group, id or argument")
     return {
         **titles,
         "search_label": search_label,
@@ -88,8 +88,6 @@ def _get_refresh_seconds(page: str, context: PageContext) -> int:
     if page == "dead" and get_filter_params(context.params):
         return 0
     if page == "topic" and runs.is_searching(context):
-        return 0
-    if page == SEARCH and search.includes_payloads(context):
         return 0
     if page == DASHBOARD and get_hours(context) > 1:  # A day of statistics is slow to read.
         return 60
@@ -122,8 +120,8 @@ def _page_tabs(page: str, context: PageContext, *, is_available: bool) -> list[T
     """Return a tab for each page of the queue. The overview has none, because it has no queue."""
     if page == OVERVIEW:
         return []
-    # A page should make at most ten round trips to Redis. Searches and detail pages can need all
-    # ten, which leaves none for the counts.
+    # A page should make at most ten round trips to Redis. Searches and detail pages can need more,
+    # so they omit the counts.
     is_search_or_detail = bool(PAGES[page].required_param)
     has_all_shards = is_available and not context.queue.skipped
     has_counts = has_all_shards and not is_search_or_detail

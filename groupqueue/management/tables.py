@@ -13,7 +13,7 @@ from groupqueue.core.message_history import History
 from groupqueue.management import output
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier, message_cells
 
-MAX_LOOKUP_CALLS = 50
+MAX_LOOKUP_CALLS = 600
 """The maximum number of Redis calls per shard for `find` and `explain`.
 
 This is enough to scan about 100,000 dead letters.

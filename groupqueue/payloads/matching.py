@@ -13,6 +13,7 @@ import unicodedata
 from django.utils.translation import gettext as _
 
 from groupqueue import conf
+from groupqueue.core.codec import JSONCodec
 from groupqueue.core.display_names import TASK_TOPICS, format_payload
 from groupqueue.core.text_formatting import truncate
 from groupqueue.exceptions import InvalidArgument
@@ -22,6 +23,7 @@ MAX_TEXT_LENGTH = 1000
 EXCERPT_LENGTH = 120
 EXCERPT_MARGIN = 30
 
+_WORD = re.compile(rb"[a-z0-9]+")
 _to_json = json.JSONEncoder(ensure_ascii=False).encode
 
 
@@ -33,7 +35,8 @@ class PayloadMatcher:
     """
 
     def __init__(self, queue: str, text: str) -> None:
-        if not conf.get_config(queue).show_payloads:
+        config = conf.get_config(queue)
+        if not config.show_payloads:
             message = _("Payloads can't be searched, because SHOW_PAYLOADS hides them.")
             raise InvalidArgument(message)
         text = text.strip()
@@ -47,6 +50,18 @@ class PayloadMatcher:
         # It can also be copied from a call as tables show it: send(17, to="eve").
         self._may_be_call = any(character in text for character in "(=)")
         self._failed_topics: set[str] = set()
+        # However JSON spells the text, it has this word. That doesn't hold for another codec's
+        # bytes, and a search mustn't depend on values that are redacted.
+        self._word = b""
+        if type(config.codec) is JSONCodec and config.show_payloads is True:
+            words = _WORD.findall(text.casefold().encode(errors="replace"))
+            self._word = max(words, key=len, default=b"")
+
+    def rules_out(self, stored: bytes) -> bool:
+        """Return whether a stored message can't match. This is much faster than decoding it."""
+        if not stored.isascii() or b"\\u" in stored:  # Some other characters fold to ASCII letters.
+            return False
+        return self._word not in stored.lower()
 
     def find(self, message: Message) -> str | None:
         """Return the text's surroundings, "" if it's absent, or None if nothing is visible."""

@@ -13,7 +13,6 @@ from django.utils.translation import gettext as _
 from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
-from groupqueue.core.calls.common import MAX_LISTED_PER_CALL
 from groupqueue.core.calls.inspection import MessageSource, ScannedPage, ScanPosition
 from groupqueue.core.inspection.dead_letter_ids import with_shard
 from groupqueue.core.inspection.message_status import read_activity
@@ -26,6 +25,8 @@ from groupqueue.queues import PartialQueue
 SOURCES: tuple[MessageSource, ...] = get_args(MessageSource)
 MAX_SCANNED = 50_000
 MAX_SECONDS = 5.0
+MESSAGES_PER_CALL = 200
+"""Blocks the server for about 5 ms if each message is in another group."""
 
 _CURSOR = re.compile(
     r"([a-z]+)\.(\d{1,3})\.(\d{1,19}(-\d{1,19})?)\.(\d{1,19})\.(\d{1,10})\.((?:[0-9a-f]{2})*)",
@@ -80,11 +81,17 @@ def get_source_labels() -> Mapping[MessageSource, str]:
 
 
 def search_payloads(
-    queue: PartialQueue, text: str, *, source: str = "", cursor: str = "", limit: int
+    queue: PartialQueue,
+    text: str,
+    *,
+    source: str = "",
+    cursor: str = "",
+    limit: int,
+    max_scanned: int | None = None,
 ) -> PayloadMatches:
     """Search one source or all of them, until `limit` matches are found or the scan's limits end.
 
-    Unavailable shards are added to `queue.skipped`.
+    `max_scanned` replaces MAX_SCANNED. Unavailable shards are added to `queue.skipped`.
 
     Raises:
         InvalidArgument: If an argument is invalid, or `SHOW_PAYLOADS` hides all payloads.
@@ -94,7 +101,8 @@ def search_payloads(
         message = _("The source must be one of %(sources)s, got %(source)r.")
         raise InvalidArgument(message % {"sources": ", ".join(SOURCES), "source": source})
     start = _Cursor.parse(cursor, sources) if cursor else _Cursor(sources[0], 0, ScanPosition())
-    return queue.run(_Search(queue, matcher, limit).run(sources, start))
+    search = _Search(queue, matcher, limit, max_scanned or MAX_SCANNED)
+    return queue.run(search.run(sources, start))
 
 
 class _Cursor(NamedTuple):
@@ -117,19 +125,22 @@ class _Cursor(NamedTuple):
 
 
 class _Search:
-    def __init__(self, queue: PartialQueue, matcher: PayloadMatcher, limit: int) -> None:
+    def __init__(
+        self, queue: PartialQueue, matcher: PayloadMatcher, limit: int, max_scanned: int
+    ) -> None:
         self._queue, self._limit = queue, limit
         self._codec = conf.get_config(queue.name).codec
         self._matcher = matcher
         self._matches: dict[tuple[str, str], Match] = {}  # Pages may overlap.
         self._scanned = 0
+        self._max_scanned = max_scanned
 
     def run(self, sources: Sequence[MessageSource], start: _Cursor) -> Flow[PayloadMatches]:
         deadline = time.monotonic() + MAX_SECONDS
         cursor: _Cursor | None = start
         while cursor:
             cursor = yield from self._advance(cursor, sources)
-            is_exhausted = self._scanned >= MAX_SCANNED or time.monotonic() >= deadline
+            is_exhausted = self._scanned >= self._max_scanned or time.monotonic() >= deadline
             if is_exhausted or len(self._matches) >= self._limit:
                 break
         remaining = tuple(sources[sources.index(cursor.source) :]) if cursor else ()
@@ -160,12 +171,12 @@ class _Search:
         return _Cursor(later[0], 0, ScanPosition()) if later else None
 
     def _search_page(
-        self, cursor: _Cursor, size: int = MAX_LISTED_PER_CALL
+        self, cursor: _Cursor, size: int = MESSAGES_PER_CALL
     ) -> Flow[ScanPosition | None]:
         page: ScannedPage = yield from self._queue.shards.at(
             cursor.shard,
             lambda prefix: calls.inspection.scan_messages(
-                prefix, cursor.source, min(size, MAX_SCANNED - self._scanned), cursor.position
+                prefix, cursor.source, min(size, self._max_scanned - self._scanned), cursor.position
             ),
         )
         matches, room = list[Match](), self._limit - len(self._matches)
@@ -179,6 +190,8 @@ class _Search:
         return page.position
 
     def _match(self, cursor: _Cursor, name: bytes, element: bytes, entry: bytes) -> Match | None:
+        if self._matcher.rules_out(element):
+            return None
         message = decode_message(element, self._codec)
         excerpt = self._matcher.find(message)
         if not excerpt:

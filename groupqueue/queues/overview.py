@@ -153,7 +153,7 @@ class OverviewMixin(BaseQueue):
         """Async version of `errors`."""
         return (await self.arun(read_errors(self.shards, self._skipped))).overview
 
-    def find(self, text: str, *, limit: int = 20, max_calls: int = 8) -> SearchResult:
+    def find(self, text: str, *, limit: int = 20, max_calls: int = 24) -> SearchResult:
         """Search for groups by name and for messages by id.
 
         Args:
@@ -171,7 +171,7 @@ class OverviewMixin(BaseQueue):
         """
         return self.run(self._find(text, limit, max_calls))
 
-    async def afind(self, text: str, *, limit: int = 20, max_calls: int = 8) -> SearchResult:
+    async def afind(self, text: str, *, limit: int = 20, max_calls: int = 24) -> SearchResult:
         """Async version of `find`."""
         return await self.arun(self._find(text, limit, max_calls))
 

@@ -61,7 +61,7 @@ def test_incomplete_scan_is_reported(
 ) -> None:
     monkeypatch.setattr(calls.inspection, "MAX_LOOKUP_BYTES", 1)
     helper.dead_letter("old")
-    for _ in range(300):
+    for _ in range(600):
         helper.client.xadd(f"{helper.queue.prefix}:dead", {"group": "new"})
 
     assert "incomplete" in get_page(viewer, admin_url("group"), group="old").html

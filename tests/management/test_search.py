@@ -201,9 +201,9 @@ def test_find_locates_a_message_in_any_state(helper: QueueHelper) -> None:
 
 
 @pytest.mark.long
-def test_find_takes_at_most_eight_round_trips(helper: QueueHelper) -> None:
+def test_find_takes_at_most_24_round_trips(helper: QueueHelper) -> None:
     ids = helper.publish("group", 1)
-    helper.client.hset(f"{helper.queue.prefix}:prio", mapping={f"{n}": "0" for n in range(200_000)})
+    helper.client.hset(f"{helper.queue.prefix}:prio", mapping={f"{n}": "0" for n in range(250_000)})
     unknown_id = f"{int(ids[0], 16) ^ 1:032x}"
 
     for text in ("nothing", unknown_id):
@@ -211,9 +211,9 @@ def test_find_takes_at_most_eight_round_trips(helper: QueueHelper) -> None:
             helper.queue.find(text)  # Load the scripts first.
             helper.client.config_resetstat()
             result = helper.queue.find(text)
-            assert helper.client.info("commandstats")["cmdstat_evalsha"]["calls"] <= 8
+            assert helper.client.info("commandstats")["cmdstat_evalsha"]["calls"] <= 24
             assert not result.is_complete
-            assert 0 < result.scanned < 200_000
+            assert 0 < result.scanned < 250_000
 
 
 def test_find_prints_groups_and_messages(helper: QueueHelper) -> None:

@@ -309,7 +309,7 @@ def test_pages_show_no_generated_names_markup_or_hidden_text(
         assert not re.search("groupqueue:co", strip_tags(html)), name
     assert "groupqueue:co" not in get_page(client, admin_url("now")).texts["problems"]
     found = get_page(client, admin_url("find"), text="secret@")
-    assert bool(found.tables) == (access == "full")
+    assert (found.tables.keys() != {"not-searched"}) == (access == "full")
     groups = get_page(client, admin_url("groups"), order="messages").texts["largest"]
     assert "reindex (coalesced)" in groups
     assert "groupqueue:co" not in groups

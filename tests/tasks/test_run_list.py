@@ -164,7 +164,7 @@ def test_bounded_search_offers_to_continue(
     jobs: Any, admin_client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(runs, "MAX_SECONDS", 0)
-    monkeypatch.setattr(runs, "MAX_LISTED_PER_CALL", 2)
+    monkeypatch.setattr(runs, "BODIES_PER_CALL", 2)
     for name in ("bob", "ada", "eve", "joe"):
         jobs.send.using(group="g").enqueue(1, name)
     run_until_empty()

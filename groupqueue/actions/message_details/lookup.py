@@ -101,7 +101,7 @@ def find_by_id(queue: PartialQueue, text: str) -> MessageDetails | None:
     message_id = text.lower()
     if not _ID.fullmatch(message_id):
         return None
-    details = find_message(queue, message_id, max_calls=1)
+    details = find_message(queue, message_id, max_calls=3)
     if details.state == "unknown" and not details.message:
         return None
     return details
@@ -198,8 +198,7 @@ class _Lookup:
             self._shards,
             details.id,
             limit=1,
-            # This search shares its calls between several scans, so it needs a higher limit.
-            max_calls=2 * self._max_calls,
+            max_calls=self._max_calls,
             skipped=self._queue.skipped,
         )
         if not found.is_complete:

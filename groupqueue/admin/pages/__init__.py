@@ -67,7 +67,7 @@ PAGES: Mapping[str, Page] = {
     "workers": Page(_("Workers"), workers.get_blocks),
     "jobs": Page(_("Bulk actions"), bulk_jobs.get_blocks, refresh_seconds=2),
     "log": Page(_("Audit log"), audit_log.get_blocks),
-    SEARCH: Page(_("Search for"), search.get_blocks, "text"),
+    SEARCH: Page(_("Search for"), search.get_blocks, "text", refresh_seconds=0),
     "payloads": Page(
         _("Search payloads for"), payload_search.get_blocks, "text", refresh_seconds=0
     ),

@@ -43,7 +43,7 @@ from groupqueue.exceptions import ServerUnavailable
 
 MESSAGES_PER_PAGE = 20
 MAX_ACTIONS = 10
-MAX_LOOKUP_CALLS = 4
+MAX_LOOKUP_CALLS = 30
 MAX_PAYLOAD_LENGTH = 20_000
 
 _STYLES = {"halted": "error", "paused": "warning", "unhandled": "warning"}

@@ -45,7 +45,7 @@ from groupqueue.core.json_output import json_or_repr
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import InvalidArgument
 
-MAX_CALLS = 3
+MAX_CALLS = 30
 
 
 def get_blocks(context: PageContext) -> list[Block]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 
 from django.utils.translation import gettext as _
@@ -12,7 +14,7 @@ from groupqueue.admin import payload_display
 from groupqueue.admin.components import Block, Column, Field, Filter, Notice, Row, Table
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.pages.related_messages import status_cell
-from groupqueue.admin.pages.runs import runs_table
+from groupqueue.admin.pages.runs import runs_page_table
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.history_scan import HistoryFilter
 from groupqueue.core.text_formatting import printable
@@ -39,26 +41,30 @@ def get_blocks(context: PageContext) -> list[Block]:
         clear_url=context.url("payloads", text=text),
     )
     try:
-        return [form, *result_tables(text, context, source=source, cursor=cursor)]
+        return [form, *_result_tables(text, context, source=source, cursor=cursor)]
     except InvalidArgument as error:
         return [form, Notice(text=printable(str(error)), style="error")]
 
 
-def result_tables(
-    text: str, context: PageContext, *, source: str = "", cursor: str = ""
-) -> list[Table]:
-    """Search a queue's payloads and runs. The caller must check the user's permission."""
+def matches_table(matches: Sequence[Match], context: PageContext) -> Table:
+    """Return a table of the messages that a payload search has found."""
+    return Table(
+        id="payloads",
+        caption=_("Unfinished messages and dead letters"),
+        columns=list(map(Column, (_("Call"), _("Status"), _("Group"), _("Message")))),
+        rows=[_row(match, context) for match in matches],
+    )
+
+
+def _result_tables(text: str, context: PageContext, *, source: str, cursor: str) -> list[Table]:
     result = search_payloads(context.queue, text, source=source, cursor=cursor, limit=PAGE_SIZE)
     url = context.url("payloads", text=text, source=source, cursor=result.cursor)
     if cursor or result.cursor:
         empty = _("No matches in this part of the search.")
     else:
         empty = _("No matches among these messages.")
-    table = Table(
-        id="payloads",
-        caption=_("Unfinished messages and dead letters"),
-        columns=list(map(Column, (_("Call"), _("Status"), _("Group"), _("Message")))),
-        rows=[_row(match, context) for match in result.matches],
+    table = replace(
+        matches_table(result.matches, context),
         note=result.summary,
         next_link=Cell(_("Continue searching"), link=url) if result.cursor else None,
         empty=empty,
@@ -68,7 +74,7 @@ def result_tables(
     if source or has_searched_runs:
         return [table]
     page = find_runs(context.queue, HistoryFilter(), text=text, limit=PAGE_SIZE)
-    runs = runs_table(page, context, partial(context.url, "runs", arguments=text))
+    runs = runs_page_table(page, context, partial(context.url, "runs", arguments=text))
     if runs.rows and not table.rows:
         return [runs, table]
     return [table, runs]

@@ -32,15 +32,20 @@ def related_tables(related: RelatedMessages, context: PageContext) -> Iterator[T
         yield history_table(related.history, context)
 
 
-def incomplete_notice(related: RelatedMessages, context: PageContext) -> Iterator[Notice]:
-    """Yield a notice that lists the message sources that were only partly scanned."""
+def describe_incomplete(related: RelatedMessages) -> str:
+    """List the message sources that were only partly scanned."""
     labels = {
         "outbox": _("outbox"),
         "scheduled": _("scheduled messages"),
         "dead": _("dead letters"),
         "history": _("history"),
     }
-    if sources := ", ".join(labels[source] for source in related.incomplete):
+    return ", ".join(labels[source] for source in related.incomplete)
+
+
+def incomplete_notice(related: RelatedMessages, context: PageContext) -> Iterator[Notice]:
+    """Yield a notice if some message sources were only partly scanned."""
+    if sources := describe_incomplete(related):
         text = _(
             "The scan of queue %(queue)s was incomplete. There may be more messages in:"
             " %(sources)s."

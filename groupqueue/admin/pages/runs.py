@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import datetime
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -37,7 +37,7 @@ from groupqueue.exceptions import InvalidArgument
 
 PAGE_SIZE = 50
 TOPIC_PAGE_SIZE = 20
-MAX_CALLS_PER_REFRESH = 5
+MAX_CALLS_PER_REFRESH = 25
 """A topic's page refreshes itself, so it reads less of the history than a search does."""
 
 _FILTER_PARAMS = ("name", "arguments", "outcome", "since", "before")
@@ -67,7 +67,7 @@ def run_blocks(context: PageContext, topic: str = "") -> list[Block]:
         page = _read_page(context, topic)
     except InvalidArgument as error:
         return [form, Notice(text=printable(str(error)), style="error")]
-    table = runs_table(page, context, partial(url, **params))
+    table = runs_page_table(page, context, partial(url, **params))
     has_nothing_to_filter = not (page.runs or page.cursor or is_searching(context))
     if has_nothing_to_filter or not page.is_enabled:
         return [Notice(text=f"{table.empty} {table.note}".rstrip(), style="quiet")]
@@ -79,13 +79,24 @@ def run_blocks(context: PageContext, topic: str = "") -> list[Block]:
     return [form, table, Controls(buttons=(), links=[others])]
 
 
-def runs_table(page: RunPage, context: PageContext, url: Callable[..., str]) -> Table:
-    """Return a table of runs. `url(cursor=…)` returns the address of a later page."""
+def runs_page_table(page: RunPage, context: PageContext, url: Callable[..., str]) -> Table:
+    """Return a table with notes and links. `url(cursor=…)` returns the address of a later page."""
     notes = list(describe_coverage(page))
     if page.is_enabled:
         notes.append(_("Waiting, running, retrying and halted messages aren't in this list."))
     next_label = _("Older runs") if page.runs else _("Continue searching")
-    errors = _read_errors(page, context)
+    return replace(
+        runs_table(page.runs, context),
+        note=" ".join(notes),
+        empty=describe_no_runs(context.queue_name, page),
+        previous_link=Cell(_("Newest runs"), link=url()) if page.is_continued else None,
+        next_link=Cell(next_label, link=url(cursor=page.cursor)) if page.cursor else None,
+    )
+
+
+def runs_table(runs: Sequence[Run], context: PageContext) -> Table:
+    """Return a table of runs, with the errors of those that failed."""
+    errors = _read_errors(runs, context)
     return Table(
         id="runs",
         caption=_("Finished runs, newest first"),
@@ -97,11 +108,7 @@ def runs_table(page: RunPage, context: PageContext, url: Callable[..., str]) -> 
             numeric(_("Duration")),
             numeric(_("Attempts")),
         ),
-        rows=[_row(run, errors.get(run.entry, ""), context) for run in page.runs],
-        note=" ".join(notes),
-        empty=describe_no_runs(context.queue_name, page),
-        previous_link=Cell(_("Newest runs"), link=url()) if page.is_continued else None,
-        next_link=Cell(next_label, link=url(cursor=page.cursor)) if page.cursor else None,
+        rows=[_row(run, errors.get(run.entry, ""), context) for run in runs],
     )
 
 
@@ -169,9 +176,9 @@ def _fields(context: PageContext, topic: str) -> Iterator[Field]:
     yield field("before", _("Finished before"), "datetime-local")
 
 
-def _read_errors(page: RunPage, context: PageContext) -> dict[HistoryEntry, str]:
+def _read_errors(runs: Sequence[Run], context: PageContext) -> dict[HistoryEntry, str]:
     """Return the errors of the failed runs, which only their dead letters have."""
-    failed = [run.entry for run in page.runs if run.entry.outcome in ("dead", "skipped")]
+    failed = [run.entry for run in runs if run.entry.outcome in ("dead", "skipped")]
     if not failed:
         return {}
     codec = conf.get_config(context.queue_name).codec

@@ -1,4 +1,4 @@
-"""The search page, which finds groups, topics and messages in all queues."""
+"""The search page, which finds groups, topics, messages and arguments in all queues."""
 
 from __future__ import annotations
 
@@ -11,116 +11,161 @@ from django.utils.translation import gettext as _
 from django.utils.translation import pgettext
 
 from groupqueue import conf
-from groupqueue.actions.inactive_messages import find_related
+from groupqueue.actions.inactive_messages import RelatedMessages, find_related
 from groupqueue.actions.message_details import MessageDetails, find_by_id, strip_ellipsis
 from groupqueue.actions.topic_details import find_topics
 from groupqueue.admin import formatting
+from groupqueue.admin.argument_search import ArgumentMatches, Gap, search_arguments
 from groupqueue.admin.components import Block, Column, Controls, Notice, Row, Table, numeric
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import name_cell, state_cell
 from groupqueue.admin.pages.message_detail import state_notice
-from groupqueue.admin.pages.payload_search import result_tables, search_links
-from groupqueue.admin.pages.related_messages import incomplete_notice, related_tables
+from groupqueue.admin.pages.payload_search import matches_table, search_links
+from groupqueue.admin.pages.related_messages import (
+    describe_incomplete,
+    history_table,
+    related_tables,
+)
+from groupqueue.admin.pages.runs import runs_table
 from groupqueue.admin.payload_display import call_cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.inspection.inactive_message_search import Query
 from groupqueue.core.inspection.search import MessageLocation, SearchResult, find_in_group
 from groupqueue.core.inspection.stored_messages import StoredMessage
+from groupqueue.core.message_validation import validate_group
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import GroupQueueError
 
 MAX_RESULTS = 20
-# Limit the Redis calls per shard to keep the page fast. Up to a third of the calls are used to
-# search scheduled messages, dead letters and the history.
-MAX_CALLS = 10
-CALLS_PER_OTHER_QUEUE = 3
+# Limit the Redis calls per shard that search names and ids, to keep the page fast. Up to half of
+# them are used for scheduled messages, dead letters and the history.
+MAX_CALLS = 34
+CALLS_PER_OTHER_QUEUE = 6
 
 
 class _QueueResults(NamedTuple):
     blocks: list[Block]
-    is_complete: bool
-    has_exact_id: bool
-    """Whether the search text is the full id of a message in this queue."""
+    gaps: list[Gap]
 
 
 def get_blocks(context: PageContext) -> list[Block]:
-    """Return the search results for each queue, starting with the current one."""
+    """Return the matches in each queue, starting with the current one, and what was left out."""
     text = strip_ellipsis(context.params["text"].strip())
     if not text:
         return [Notice(text=_("Enter a message id, or part of a group, task or topic name."))]
+    validate_group(text)
     other_queues = [name for name in conf.configured_queues() if name != context.queue_name]
     blocks: list[Block] = []
-    is_complete = True
+    gaps: dict[str, list[Gap]] = {}
     for name in (context.queue_name, *other_queues):
-        max_calls = MAX_CALLS if name == context.queue_name else CALLS_PER_OTHER_QUEUE
-        results = _search_queue(text, context.for_queue(name), max_calls)
+        is_selected = name == context.queue_name
+        try:
+            results = _search_queue(text, context.for_queue(name), is_selected=is_selected)
+        except GroupQueueError as error:
+            notice = Notice(text=f"{name}: {printable(str(error))}", style="error")
+            results = _QueueResults([notice], [Gap(_("The whole queue, which can't be read."))])
         blocks += results.blocks
-        is_complete = is_complete and results.is_complete
-        if results.has_exact_id:
-            break  # Message ids are unique.
-    if includes_payloads(context):  # Show every queue's matches before the empty tables.
-        blocks.sort(key=lambda block: isinstance(block, Table) and not block.rows)
-    if not any(isinstance(block, Table) and block.rows for block in blocks):
-        blocks.insert(0, _no_matches_notice(context, is_complete=is_complete))
+        gaps[name] = results.gaps
     runs = Cell(_("Search runs by name"), link=context.url("runs", name=text))
     topic = Cell(_("Open as a task or topic"), link=context.url("topic", topic=text))
-    return [Controls(buttons=(), links=[*search_links(text, context), runs, topic]), *blocks]
+    return [
+        Controls(buttons=(), links=[*search_links(text, context), runs, topic]),
+        _summarize(blocks, [gap for queue_gaps in gaps.values() for gap in queue_gaps]),
+        *blocks,
+        _gaps_table(gaps),
+    ]
 
 
-def includes_payloads(context: PageContext) -> bool:
-    """Return whether to search payloads too. That is slow, so it's only done for an address."""
-    return context.permissions.see_payloads and "@" in context.params["text"]
-
-
-def _search_queue(text: str, context: PageContext, max_calls: int) -> _QueueResults:
+def _search_queue(text: str, context: PageContext, *, is_selected: bool) -> _QueueResults:
     name = context.queue_name
     queue = context.queue
-    query = Query(text, MAX_RESULTS, is_search=True, max_calls=max_calls // 3)
-    try:
+    max_calls = MAX_CALLS if is_selected else CALLS_PER_OTHER_QUEUE
+    with queue._share_connection():
+        query = Query(text, MAX_RESULTS, is_search=True, max_calls=max_calls // 2)
         related = find_related(queue, query)
         result = queue.find(text, limit=MAX_RESULTS, max_calls=max_calls - related.calls)
         is_id_listed = text in related.ids or any(item.id == text for item in result.messages)
         # A direct lookup may still find a message that these scans missed.
         details = None if is_id_listed else find_by_id(queue, text)
-        with queue._share_connection():
-            matches = _tables(result, context)
-        can_search_payloads = includes_payloads(context) and conf.get_config(name).show_payloads
-        payloads = result_tables(text, context) if can_search_payloads else []
-    except GroupQueueError as error:
-        notice = Notice(text=f"{name}: {printable(str(error))}", style="error")
-        return _QueueResults([notice], is_complete=False, has_exact_id=False)
-
-    topics = find_topics(name, text)
-    blocks: list[Block] = [*_name_tables(details, topics, context), *matches]
-    tables = list(related_tables(related, context))
-    if topics or payloads:  # An empty history would suggest that the matching tasks never ran.
-        tables = [table for table in tables if table.rows]
-    for table in (*payloads, *tables):
-        blocks.append(replace(table, id=f"{table.id}-{name}", caption=f"{table.caption} ({name})"))
-    has_exact_id = is_id_listed or details is not None
-    if not has_exact_id:
-        blocks += incomplete_notice(related, context)
-    is_complete = result.is_complete and not related.incomplete
-    return _QueueResults(blocks, is_complete, has_exact_id)
+        arguments = search_arguments(text, context, limit=MAX_RESULTS, is_selected=is_selected)
+        blocks: list[Block] = [
+            *_name_tables(details, find_topics(name, text), context),
+            *_tables(result, context),
+            *(
+                replace(table, id=f"{table.id}-{name}", caption=f"{table.caption} ({name})")
+                for table in _message_tables(related, arguments, context)
+                if table.rows
+            ),
+        ]
+    # Selecting another queue searches it with the higher limits.
+    link = "" if is_selected else context.url("find", text=text)
+    gaps = [*_find_name_gaps(result, related, link), *arguments.gaps]
+    if queue.skipped:
+        shards = ", ".join(map(str, sorted(queue.skipped)))
+        gaps.append(Gap(_("Unavailable shards: %s.") % shards))
+    return _QueueResults(blocks, gaps)
 
 
-def _no_matches_notice(context: PageContext, *, is_complete: bool) -> Notice:
-    if is_complete:
-        text = _("No matching groups, tasks, topics or message ids were found.")
-        if not all(conf.get_config(name).history for name in conf.configured_queues()):
-            text += " " + _(
-                "Finished messages are only recorded for queues that have the HISTORY setting"
-                " enabled."
-            )
+def _message_tables(
+    related: RelatedMessages, arguments: ArgumentMatches, context: PageContext
+) -> Iterator[Table]:
+    """Yield the matches, unfinished ones first. If both name and arguments match, list one row."""
+    listed = {(message.id, "") for message in related.scheduled}
+    listed |= {(letter.message.id, letter.entry) for letter in related.dead_letters}
+    messages = [item for item in arguments.messages if (item.message.id, item.entry) not in listed]
+    yield matches_table(messages, context)
+    outbox = tuple(dict.fromkeys((*related.outbox, *arguments.outbox)))
+    yield from related_tables(related._replace(outbox=outbox, history=None), context)
+    yield runs_table(arguments.runs, context)
+    if related.history:
+        runs = {run.entry for run in arguments.runs}
+        entries = tuple(entry for entry in related.history.entries if entry not in runs)
+        yield history_table(related.history._replace(entries=entries), context)
+
+
+def _find_name_gaps(result: SearchResult, related: RelatedMessages, link: str) -> Iterator[Gap]:
+    if not result.is_complete:
+        text = _("Some group names or message ids. Groups scanned: %s.")
+        yield Gap(text % formatting.format_number(result.scanned), link)
+    if related.incomplete:
+        text = _("Some group names and message ids in: %s.")
+        yield Gap(text % describe_incomplete(related), link)
+    if related.history is None:
+        yield Gap(_("Finished runs, because the HISTORY setting is off."), is_permanent=True)
+    elif related.history.since:
+        text = _("Runs that finished before the history starts, at %s.")
+        yield Gap(text % formatting.timestamp(related.history.since).text, is_permanent=True)
+
+
+def _summarize(blocks: list[Block], gaps: list[Gap]) -> Notice:
+    has_matches = any(isinstance(block, Table) for block in blocks)
+    is_complete = all(gap.is_permanent for gap in gaps)
+    hint = _("“Not searched”, below, lists what was left out.")
+    if has_matches and is_complete:
+        return Notice(text=hint, style="quiet")
+    if has_matches:
+        text = _("The search was incomplete, so there may be more matches.")
+    elif is_complete:
+        text = _("No matching groups, tasks, topics or messages were found.")
     else:
-        text = _(
-            "No matches were found, but the search was incomplete. To search a queue more"
-            " thoroughly, select it and search again."
-        )
-    if includes_payloads(context) and conf.get_config(context.queue_name).show_payloads:
-        return Notice(text=text)  # The tables say which payloads were searched.
-    return Notice(text=text, details=[_("Payloads and task arguments weren't searched.")])
+        text = _("No matches were found, but the search was incomplete.")
+    return Notice(text=text, details=[hint])
+
+
+def _gaps_table(gaps: dict[str, list[Gap]]) -> Table:
+    def row(queue: str, gap: Gap) -> Row:
+        link = Cell(_("Continue searching"), link=gap.link) if gap.link else Cell("")
+        return Row(Cell(queue), (Cell(gap.text), link))
+
+    return Table(
+        id="not-searched",
+        caption=_("Not searched"),
+        columns=list(map(Column, (_("Queue"), _("Left out"), _("Next step")))),
+        rows=[row(queue, gap) for queue, queue_gaps in gaps.items() for gap in queue_gaps],
+        note=_("Errors, return values and headers are never part of this search."),
+        empty=_("All names, ids and arguments were searched."),
+    )
 
 
 def _name_tables(
@@ -202,10 +247,6 @@ def _tables(result: SearchResult, context: PageContext) -> list[Block]:
                 ],
             )
         )
-    if not result.is_complete:
-        params = {**queue, "count": formatting.format_number(result.scanned)}
-        text = _("Queue %(queue)s may have more matches. Groups scanned: %(count)s.") % params
-        blocks.append(Notice(text=text, style="quiet"))
     return blocks
 
 

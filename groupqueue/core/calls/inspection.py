@@ -23,7 +23,7 @@ MAX_WORKERS_LISTED_PER_CALL = 200
 MAX_MINUTES_PER_CALL = 120
 MAX_LABEL_MINUTES = 1500
 MAX_ERRORS_COUNTED_PER_CALL = 10_000
-MAX_LOOKUP_BYTES = 5 * 1024 * 1024
+MAX_LOOKUP_BYTES = 384 * 1024
 
 LookupSource = Literal["scheduled", "dead", "history"]
 FIRST_CURSORS: Mapping[LookupSource, bytes] = {"scheduled": b"0", "dead": b"+", "history": b"+inf"}

@@ -23,7 +23,7 @@ from groupqueue.exceptions import InvalidArgument, ServerUnavailable
 OUTCOMES = ("handled", "declined", "dead", "skipped", "cancelled", "expired", "superseded")
 FIRST_READ_BYTES = 16 * 1024
 """Enough for one page of an unfiltered list."""
-READ_BYTES = 1024 * 1024
+READ_BYTES = 128 * 1024
 
 _END_OF_TIME_US = 2**53  # The largest integer that is exact as a score.
 _POSITION = re.compile(r"([0-9a-f]{1,14})\.([0-9a-f]{1,14})\.([0-9a-f]{1,8})")

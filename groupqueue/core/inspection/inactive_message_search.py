@@ -30,7 +30,7 @@ from groupqueue.core.shard_router import Shards
 _Match = TypeVar("_Match", Scheduled, DeadLetter, HistoryEntry)
 
 MIN_ID_LENGTH = 8
-"""The minimum length of a partial id in a search. Also defined in lua/inspection/lookup.lua."""
+"""The minimum length of a partial id in a search. Also defined in find.lua and lookup.lua."""
 
 
 class Query(NamedTuple):
@@ -53,7 +53,10 @@ class Query(NamedTuple):
             return group == self.text.encode()
         text = self.text.encode().lower()
         is_id = message_id.startswith(text) or message_id.endswith(text)
-        return text in group.lower() or (len(text) >= MIN_ID_LENGTH and is_id)
+        if len(text) < MIN_ID_LENGTH:
+            # An ungrouped message's group is its id, which contains short numbers by chance.
+            return text in group.lower() and group != message_id
+        return text in group.lower() or is_id
 
 
 class Matches(NamedTuple):
@@ -159,14 +162,15 @@ def _scan_shard(
     cursors = {source: calls.inspection.FIRST_CURSORS[source] for source in query.sources}
     while cursors and scan.calls != query.max_calls:
         scan.calls += 1
+        # The sources share a call's budget, which keeps the call to about 5 ms.
+        shares = len(cursors) * (shards.layout.in_use if query.is_search and not query.group else 1)
         page: calls.inspection.LookupPage = yield calls.inspection.lookup(
             prefix,
             cursors,
             group=name,
             text=name.lower() if query.is_search else b"",
             limit=query.limit,
-            max_bytes=calls.inspection.MAX_LOOKUP_BYTES
-            // (shards.layout.in_use if query.is_search and not query.group else 1),
+            max_bytes=max(1, calls.inspection.MAX_LOOKUP_BYTES // shares),
         )
         cutoff_ms = page.now_ms - limits.max_age_ms if limits else 0
         if page.oldest_ms:

@@ -26,13 +26,13 @@ from groupqueue.core.shard_router import Shards
 
 LocationKind = Literal["head", "waiting", "started", "scheduled", "dead"]
 
-MAX_CALLS = 8
-# Pages of these sizes block the server for about 10 ms. Redis matches names natively, but finding a
+MAX_CALLS = 24
+# Pages of these sizes block the server for about 5 ms. Redis matches names natively, but finding a
 # message means reading one list per group.
-NAMES_PER_CALL = 20_000
+NAMES_PER_CALL = 8000
 FIRST_PAGE_SIZE = 2000  # Smaller, in case every name matches.
-MESSAGES_PER_CALL = 2000
-GROUP_MESSAGES_PER_CALL = 20_000
+MESSAGES_PER_CALL = 400
+GROUP_MESSAGES_PER_CALL = 4000
 # Page sizes are divided between shards so that sharding doesn't slow down a search.
 MIN_PAGE_SIZE = 200
 MAX_SUGGESTIONS = 5
@@ -146,7 +146,7 @@ def find(
 
 
 def find_in_group(
-    prefix: str, codec: Codec, group: str, message_id: str, max_calls: int = 1
+    prefix: str, codec: Codec, group: str, message_id: str, max_calls: int = 5
 ) -> Flow[QueuedMessage]:
     """Read a message from the schedule, or from any position in its group."""
     found, cursor = QueuedMessage(), b"0"

@@ -6,11 +6,11 @@
 -- ARGV[3] text       string   omit pages that don't contain this lowercase text; "" for none
 -- ARGV[4] max_bytes  integer  approximate size of the pages to return
 -- Reply {now_ms, time of the oldest entry in µs or 0, score of the next page or 0, {{score, page}, …}}
--- Invariants: read-only. A call reads about 5 MB at most. If no page has the score `start`, reading begins with the
+-- Invariants: read-only. A call reads about 400 kB at most. If no page has the score `start`, reading begins with the
 -- next newer page, because append_history may have merged the missing page into it.
 --@include init_shard
 --@include read
-local MAX_READ_BYTES = 5242880
+local MAX_READ_BYTES = 393216
 local CHUNK_SIZE = 8
 
 local start = ARGV[1]

@@ -15,6 +15,8 @@
 --@include describe_group
 --@include flatten
 --@include get_parent_group
+local MIN_ID_LENGTH = 8
+
 local source = ARGV[1]
 local cursor = ARGV[2]
 local page_size = ARGV[3]
@@ -24,6 +26,12 @@ local limit = tonumber(ARGV[6])
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "scheduled",
   "unhandled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local lowercase_text = string.lower(text)
+
+-- An ungrouped message's group is its id, a UUIDv7, which contains short numbers by chance.
+local function is_chance_match(group)
+  local may_be_id = #group == ID_LENGTH and string.sub(group, 13, 13) == "7"
+  return #text < MIN_ID_LENGTH and may_be_id and string.find(group, "^01%x+$") ~= nil
+end
 
 -- Select the best partial matches on a page of the scan, beginning with the names that start with the text. Return
 -- at most `limit` names, and the number of all partial matches.
@@ -35,7 +43,7 @@ local function select_matches(entries)
     local group = entries[index]
     local is_exact = group == text or group == lowercase_text
     -- The empty field of `paused` holds the queue's flags.
-    if group ~= "" and not is_exact and not get_parent_group(group) then
+    if group ~= "" and not is_exact and not get_parent_group(group) and not is_chance_match(group) then
       total = total + 1
       local starts_with_text = string.lower(string.sub(group, 1, #text)) == lowercase_text
       local matches = starts_with_text and prefix_matches or other_matches

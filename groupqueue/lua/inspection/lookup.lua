@@ -23,7 +23,8 @@
 -- Reading a message costs about as much as scanning this many bytes of history.
 local SCHEDULED_COST_BYTES = 1000
 local DEAD_COST_BYTES = 2500
-local CHUNK_SIZE = 64 -- Covers the pages that append_history may merge between two calls.
+local CHUNK_SIZE = 16
+local FIRST_HISTORY_CHUNK_SIZE = 64 -- Covers the pages that append_history may merge between two calls.
 local MIN_ID_LENGTH = 8
 
 local group = ARGV[1]
@@ -36,8 +37,11 @@ local history_cursor = ARGV[7]
 local shard = open_shard(KEYS[1], { "scheduled", "scheduled:data", "dead" })
 local prefix = shard.prefix
 
+local has_letters = string.find(text, "%l") ~= nil
+
 local function contains_text(value)
-  return text ~= "" and string.find(string.lower(value), text, 1, true)
+  if has_letters then value = string.lower(value) end -- This costs more than the search itself.
+  return text ~= "" and string.find(value, text, 1, true)
 end
 
 local function matches_id(id)
@@ -48,6 +52,8 @@ end
 -- Return the kind of match that a message is: "exact", "partial" or nil. `id` may be a whole element.
 local function classify(message_group, id)
   if message_group == group then return "exact" end
+  -- An ungrouped message's group is its id, which contains short numbers by chance.
+  if #text < MIN_ID_LENGTH and message_group == string.sub(id, 1, ID_LENGTH) then return nil end
   if matches_id(id) or contains_text(message_group) then return "partial" end
   return nil
 end
@@ -80,8 +86,9 @@ local function read_dead(cursor, add)
 end
 
 local function read_history(cursor, add)
+  local chunk_size = cursor == "+inf" and FIRST_HISTORY_CHUNK_SIZE or CHUNK_SIZE
   local pages = redis.call("ZRANGE", prefix .. ":history", cursor, "-inf", "BYSCORE", "REV",
-    "LIMIT", "0", CHUNK_SIZE, "WITHSCORES")
+    "LIMIT", "0", chunk_size, "WITHSCORES")
   local group_field = HISTORY_ENTRY_START .. group .. HISTORY_SEPARATOR -- See core/message_history.py.
   local bytes = 0
   local last_score
@@ -94,7 +101,7 @@ local function read_history(cursor, add)
     bytes = bytes + #page
     last_score = score
   end
-  local is_last_chunk = #pages / 2 < CHUNK_SIZE
+  local is_last_chunk = #pages / 2 < chunk_size
   if is_last_chunk then return "", bytes end
   return "(" .. last_score, bytes
 end
