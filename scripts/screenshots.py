@@ -1,7 +1,8 @@
 """Retake the screenshots in docs/images from the running admin demo.
 
 Start `make demo-admin`, and leave it running until its graphs have enough points. Then run
-`make screenshots`. Tracebacks show the path of the clone in which the demo runs.
+`make screenshots`. Tracebacks show the path of the clone in which the demo runs. Chromium and
+pngquant must be installed.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import argparse
 import os
 import shutil
+import subprocess
 from pathlib import Path
 
 from playwright.sync_api import Page, sync_playwright
@@ -16,7 +18,7 @@ from playwright.sync_api import Page, sync_playwright
 IMAGES = Path(__file__).resolve().parent.parent / "docs" / "images"
 BROWSERS = ("chromium", "chromium-browser", "google-chrome")
 # With the README's width, the text keeps its size. The dashboard's two columns need more.
-README_WIDTH = 880
+README_WIDTH = 940
 WIDE = 1100
 MARGIN = 12
 
@@ -27,8 +29,9 @@ def main() -> None:
     parser.add_argument("--port", type=int, default=8000, help="the demo's port (default: 8000)")
     site = f"http://127.0.0.1:{parser.parse_args().port}"
     program = next(filter(None, map(shutil.which, BROWSERS)), None)
-    if not program:
-        parser.error("Chromium isn't installed")
+    pngquant = shutil.which("pngquant")
+    if not (program and pngquant):
+        parser.error("this script needs Chromium and pngquant: apt-get install chromium pngquant")
     with sync_playwright() as playwright:
         # Chromium's sandbox doesn't work as root.
         options = ["--disable-lcd-text", *(["--no-sandbox"] if os.getuid() == 0 else [])]
@@ -39,6 +42,9 @@ def main() -> None:
         page.get_by_role("button", name="Log in").click()
         page.locator("#toggle-nav-sidebar").click()
         _save_pages(page, f"{site}/admin/groupqueue/groupqueue/")
+    # A palette makes the files about a third of the size.
+    command = [pngquant, "--force", "--nofs", "--strip", "--ext=.png", *IMAGES.glob("admin-*.png")]
+    subprocess.run(command, check=True)
 
 
 def _save_pages(page: Page, admin: str) -> None:

@@ -68,7 +68,7 @@ def get_layout_context(page: str, context: PageContext) -> dict[str, Any]:
         json_url = context.url(page, **json_params)
     search_label = _("Task, group or id")
     if context.permissions.see_payloads:
-        search_label = _("Task, group, id or argument")
+        search_label = _("Task, group or argument")
     return {
         **titles,
         "search_label": search_label,

@@ -25,9 +25,8 @@ def test_search_leads_to_a_dead_letter(
     admin_client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(payload_search, "PAGE_SIZE", 1)
-    [url] = get_links(get_page(admin_client, admin_url("find"), text="zoË"), "/payloads/")
 
-    first = Page(admin_client.get(url))
+    first = get_page(admin_client, admin_url("payloads"), text="zoË")
     second = Page(admin_client.get(get_links(first, "cursor=")[-1]))
 
     rows = first.tables["payloads"] + second.tables["payloads"]

@@ -288,9 +288,7 @@ def test_other_searches_lead_to_a_finished_task(jobs: Any, admin_client: Client)
 
     assert "No record" not in by_name.html
     assert get_calls(follow(admin_client, by_name, "Show runs")) == ['send(1, "ada")']
-    assert get_calls(follow(admin_client, by_argument, "Search arguments and payloads")) == [
-        'send(1, "ada")'
-    ]
+    assert column(by_argument.tables["runs-default"], "Call") == ['send(1, "ada")']
     assert "group_queues runs" in run_cli("find", "ada", "--payloads").stdout
 
 

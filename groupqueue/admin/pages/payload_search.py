@@ -8,7 +8,6 @@ from functools import partial
 
 from django.utils.translation import gettext as _
 
-from groupqueue import conf
 from groupqueue.actions.runs import find_runs
 from groupqueue.admin import payload_display
 from groupqueue.admin.components import Block, Column, Field, Filter, Notice, Row, Table
@@ -78,19 +77,6 @@ def _result_tables(text: str, context: PageContext, *, source: str, cursor: str)
     if runs.rows and not table.rows:
         return [runs, table]
     return [table, runs]
-
-
-def search_links(text: str, context: PageContext) -> list[Cell]:
-    """Return links to this page for each queue whose payloads the user can see."""
-    queues = conf.configured_queues()
-    label = _("Search arguments and payloads")
-    if len(queues) > 1:
-        label = _("Search arguments and payloads in %(queue)s")
-    return [
-        Cell(label % {"queue": name}, link=context.for_queue(name).url("payloads", text=text))
-        for name in queues
-        if context.permissions.see_payloads and conf.get_config(name).show_payloads
-    ]
 
 
 def _row(match: Match, context: PageContext) -> Row:

@@ -20,7 +20,7 @@ from groupqueue.admin.components import Block, Column, Controls, Notice, Row, Ta
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import name_cell, state_cell
 from groupqueue.admin.pages.message_detail import state_notice
-from groupqueue.admin.pages.payload_search import matches_table, search_links
+from groupqueue.admin.pages.payload_search import matches_table
 from groupqueue.admin.pages.related_messages import (
     describe_incomplete,
     history_table,
@@ -70,7 +70,7 @@ def get_blocks(context: PageContext) -> list[Block]:
     runs = Cell(_("Search runs by name"), link=context.url("runs", name=text))
     topic = Cell(_("Open as a task or topic"), link=context.url("topic", topic=text))
     return [
-        Controls(buttons=(), links=[*search_links(text, context), runs, topic]),
+        Controls(buttons=(), links=[runs, topic]),
         _summarize(blocks, [gap for queue_gaps in gaps.values() for gap in queue_gaps]),
         *blocks,
         _gaps_table(gaps),
@@ -121,7 +121,7 @@ def _message_tables(
     if related.history:
         runs = {run.entry for run in arguments.runs}
         entries = tuple(entry for entry in related.history.entries if entry not in runs)
-        yield history_table(related.history._replace(entries=entries), context)
+        yield replace(history_table(related.history._replace(entries=entries), context), note="")
 
 
 def _find_name_gaps(result: SearchResult, related: RelatedMessages, link: str) -> Iterator[Gap]:
@@ -134,7 +134,7 @@ def _find_name_gaps(result: SearchResult, related: RelatedMessages, link: str) -
     if related.history is None:
         yield Gap(_("Finished runs, because the HISTORY setting is off."), is_permanent=True)
     elif related.history.since:
-        text = _("Runs that finished before the history starts, at %s.")
+        text = _("Older runs. The history goes back to %s.")
         yield Gap(text % formatting.timestamp(related.history.since).text, is_permanent=True)
 
 
