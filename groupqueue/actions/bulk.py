@@ -190,8 +190,10 @@ def describe_filter(selection: HaltFilter | DeadLetterFilter) -> str:
     }
     conditions = []
     for name, label in labels.items():
-        value = getattr(selection, name, None)  # Each type of filter has only some of the fields.
-        if value:
+        value: Any = getattr(selection, name, None)  # Each type of filter has only some fields.
+        # A blank origin or kind is a criterion too: it selects the errors that have none.
+        is_blank_criterion = value == "" and isinstance(selection, DeadLetterFilter)
+        if value or is_blank_criterion:
             conditions.append(f"{label} {_format_value(value)}")
     if isinstance(selection, DeadLetterFilter) and selection.cutoff:
         newest_ms, _sequence = max(map(entry_sort_key, parse_cutoff(selection.cutoff).values()))

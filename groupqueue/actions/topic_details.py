@@ -31,7 +31,7 @@ from groupqueue.core.operations.dead_letter_reader import (
     DeadLetterScan,
     scan_newest,
 )
-from groupqueue.core.operations.error_summary import ErrorPage, read_errors
+from groupqueue.core.operations.error_summary import MAX_GROUPS, ErrorPage, read_errors
 from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.core.topic_statistics import TopicStats, decode_stats, percentile
 from groupqueue.handlers.task_descriptions import TaskDescription
@@ -118,11 +118,13 @@ def read_topic(
     name: str,
     *,
     max_calls: int,
+    max_groups: int = MAX_GROUPS,
+    hide_text: bool = False,
     make_key: Callable[[bytes], str] = bytes.hex,
 ) -> Flow[TopicDetails]:
     """Read a topic's details.
 
-    `max_calls` bounds each scan. `make_key` builds the keys that identify kinds of error.
+    `max_calls` bounds each scan of messages. The other options are those of `read_errors`.
     """
     codec = conf.get_config(queue.name).codec
     shards = queue.shards
@@ -136,7 +138,8 @@ def read_topic(
         skipped,
         HaltFilter(topic=name),
         limit=MAX_ERROR_KINDS,
-        max_calls=max_calls,
+        max_groups=max_groups,
+        hide_text=hide_text,
         make_key=make_key,
     )
     scan_limit = max(max_calls * DEAD_LETTERS_PER_CALL, MIN_DEAD_LETTERS_SCANNED)

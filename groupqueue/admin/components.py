@@ -226,6 +226,8 @@ class Filter:
     """The URL of the unfiltered page."""
     id: str = ""
     """If set, the filtered page opens at the form instead of at its top."""
+    hidden: Mapping[str, str] = field(default_factory=dict)
+    """Parameters that the form keeps, although it has no fields for them."""
 
 
 class Line(NamedTuple):

@@ -16,6 +16,9 @@ from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.exceptions import InvalidArgument
 
+KIND_PARAMS = ("origin", "error_kind")
+"""The parameters by which the Errors page links to one kind of dead letter. They can be blank."""
+
 
 def parse_dead_letter_filter(params: Mapping[str, str]) -> DeadLetterFilter:
     """Build a filter from form data. Raise InvalidArgument if a date is invalid.
@@ -24,7 +27,9 @@ def parse_dead_letter_filter(params: Mapping[str, str]) -> DeadLetterFilter:
     `upto` (the newest entry ids when the page was loaded) or `before` (a timestamp).
     """
     if "entry" in params:
-        return DeadLetterFilter(entries=params["entry"].split(","))
+        return DeadLetterFilter(
+            entries=params["entry"].split(","), topic=params.get("topic") or None
+        )
     values = get_filter_params(params)
     first_day = values.pop("since", None)
     last_day = values.pop("until", None)
@@ -40,8 +45,9 @@ def parse_dead_letter_filter(params: Mapping[str, str]) -> DeadLetterFilter:
 
 
 def get_filter_params(params: Mapping[str, str]) -> dict[str, str]:
-    """Return the parameters of the dead letter filter that aren't blank."""
-    return get_nonblank(params, ("topic", "error", "reason", "group", "since", "until"))
+    """Return the parameters of the dead letter filter that are set."""
+    typed = get_nonblank(params, ("topic", "error", "reason", "group", "since", "until"))
+    return typed | {name: params[name] for name in KIND_PARAMS if name in params}
 
 
 def get_nonblank(params: Mapping[str, str], names: Iterable[str]) -> dict[str, str]:

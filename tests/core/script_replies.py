@@ -28,7 +28,6 @@ def group_row(**overrides: Any) -> list[Any]:
         "deliveries": b"",
         "failures": b"",
         "error": b"",
-        "error_kind": b"",
         "topic": b"",
         "unhandled": b"",
         "paused": b"",

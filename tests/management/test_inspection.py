@@ -76,6 +76,7 @@ DEAD_LETTER_FIELDS = {
     "traceback",
     "redriven",
     "first_died_at",
+    "origin",
 }
 
 

@@ -98,6 +98,7 @@ def test_error_scan_is_bounded(helper: QueueHelper, monkeypatch: pytest.MonkeyPa
     prefix = helper.queue.prefix
     helper.client.hset(f"{prefix}:errors", mapping={f"group-{n}": f"boom {n}" for n in range(2000)})
     monkeypatch.setattr(error_summary, "GROUPS_PER_CALL", 100)
+    monkeypatch.setattr(error_summary, "MIN_GROUPS_PER_CALL", error_summary.MAX_GROUPS // 10)
 
     result = helper.queue.errors()
 

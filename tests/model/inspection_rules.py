@@ -21,7 +21,7 @@ T = TypeVar("T")
 INSPECTIONS = (
     *("peek", "explain", "message_status", "list_scheduled", "letters", "audit_log", "jobs"),
     *("held", "survey", "inspect", "integrity", "repair", "errors", "trend", "find", "rank"),
-    *("scan_ids", "scan_messages", "lookup", "sample", "running", "late", "leased", "dead_errors"),
+    *("scan_ids", "scan_messages", "lookup", "sample", "running", "late", "leased"),
 )
 
 
@@ -70,16 +70,6 @@ class InspectionRules(BaseRules):
             for group in self.model.with_subgroups(name)
             if group.lease and group.lease.size == 1
         )
-
-    def _check_dead_errors(self, _: str, page_size: int) -> None:
-        expected = [(letter.entry, letter.error) for letter in reversed(self.model.dead)]
-        call = calls.inspection.dead_errors(self.prefix, "+", "-", page_size)
-        total, rows, has_more = self.transport.perform(call)
-        assert (total, has_more) == (len(expected), len(expected) > page_size)
-        assert expected[:page_size] == [
-            (to_text(entry), to_text(calls.common.pairs_to_dict(fields)["error"]))
-            for entry, fields in rows
-        ]
 
     def _check_peek(self, name: str, page_size: int) -> None:
         model = self.model
@@ -203,9 +193,10 @@ class InspectionRules(BaseRules):
                     newest_first=newest_first,
                     decode=_raw_reply,
                 )
-                total, rows = self.transport.perform(call)
+                total, rows, has_more = self.transport.perform(call)
                 assert total == len(entries)
                 ids += [to_text(entry) for entry, _ in rows]
+                assert has_more or len(ids) == total
             assert ids == (entries[::-1] if newest_first else entries)
 
     def _check_audit_log(self, name: str, page_size: int) -> None:
@@ -290,8 +281,8 @@ class InspectionRules(BaseRules):
         names, cursor = set[str](), ""
         while cursor != "0":
             call = calls.inspection.errors(self.prefix, cursor or "0", page_size)
-            total, next_cursor, _, rows = self.transport.perform(call)
-            names |= {to_text(row.partition(b"\xfe")[0]) for row in rows.split(b"\xfd") if row}
+            total, next_cursor, _, listed, *_columns = self.transport.perform(call)
+            names |= {to_text(name) for name in listed.split(b"\xfe\xfd\xfc") if name}
             cursor = to_text(next_cursor)
         groups = self.model.groups.items()
         failed = {name for name, group in groups if group.error and not group.unhandled}

@@ -130,7 +130,7 @@ def test_failed_runs_show_their_own_errors(
     jobs: Any, admin_client: Client, settings: Any, monkeypatch: pytest.MonkeyPatch, shards: int
 ) -> None:
     configure(settings, SHARDS=shards)
-    monkeypatch.setattr(dead_letter_errors, "MAX_LISTED_PER_CALL", 2)
+    monkeypatch.setattr(dead_letter_errors, "MAX_READ_PER_CALL", 2)
     for name in "abcde":
         jobs.send.enqueue(-1, name)
     jobs.send.enqueue(1)

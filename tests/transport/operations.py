@@ -290,7 +290,6 @@ OPERATIONS: dict[str, Prepare] = {
     ),
     "peek": _script_call(lambda prefix: calls.inspection.peek(prefix, "group", 0, 20, len)),
     "letters": _letters,
-    "dead_errors": _script_call(lambda prefix: calls.inspection.dead_errors(prefix, "+", "-", 9)),
     "leased": _script_call(lambda prefix: calls.inspection.leased(prefix, ["group"])),
     "redrive": _redrive,
     "drop": _drop,

@@ -414,7 +414,7 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
     ),
     "letters": (
         calls.dead_letters.letters("prefix", "+", "7-0", 100, newest_first=True, decode=len),
-        {"from": "+", "to": "7-0", "limit": 100, "order": "newest"},
+        {"from": "+", "to": "7-0", "limit": 100, "order": "newest", "tracebacks": 1},
         [],
     ),
     "lookup": (
@@ -791,11 +791,6 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         {"count": 2},
         [{"group": "group-1"}, {"group": "group-2"}],
     ),
-    "dead_errors": (
-        calls.inspection.dead_errors("prefix", "+", "7-0", 100),
-        {"from": "+", "to": "7-0", "limit": 100},
-        [],
-    ),
     "describe": (
         calls.inspection.describe("prefix", ["group-1", "group-2"]),
         {"count": 2},
@@ -865,7 +860,6 @@ def test_only_scripts_that_add_messages_are_rejected_when_redis_is_out_of_memory
             "audit_log",
             "list_scheduled",
             "check_integrity",
-            "dead_errors",
             "describe",
             "leased",
             "errors",

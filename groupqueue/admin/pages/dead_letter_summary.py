@@ -1,25 +1,26 @@
-"""The Errors page's table of dead letters, by task and exception."""
+"""The Errors page's table of dead letters, by task and kind of error."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 
 from django.utils.translation import gettext as _
 
 from groupqueue import conf
 from groupqueue.admin import formatting
-from groupqueue.admin.components import Button, Column, Row, Table, numeric
+from groupqueue.admin.components import Column, Row, Table, numeric
 from groupqueue.admin.error_redaction import should_redact
+from groupqueue.admin.filter_params import KIND_PARAMS
+from groupqueue.admin.formatting import Cell
 from groupqueue.admin.pages.dead_letters import job_buttons
 from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.dead_letter_errors import (
     DeadLetterKind,
-    DeadLetterSummary,
     summarize_dead_letters,
 )
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
-from groupqueue.core.text_formatting import printable
 
 PAGE_SIZE = 25
 
@@ -31,7 +32,13 @@ def summary_table(selection: DeadLetterFilter, context: PageContext) -> Table:
     start = get_start(context, "dead")
     summary = queue.run(
         summarize_dead_letters(
-            queue.shards, codec, queue.skipped, selection, start=start, limit=PAGE_SIZE
+            queue.shards,
+            codec,
+            queue.skipped,
+            selection,
+            start=start,
+            limit=PAGE_SIZE,
+            hide_text=should_redact(context.queue_name, context.permissions),
         )
     )
     counts = {
@@ -59,7 +66,7 @@ def summary_table(selection: DeadLetterFilter, context: PageContext) -> Table:
             numeric(_("First seen")),
             numeric(_("Last seen")),
         ),
-        rows=[_row(kind, summary, context) for kind in summary.kinds],
+        rows=[_row(kind, context) for kind in summary.kinds],
         note=note,
         empty=empty,
     )
@@ -67,36 +74,44 @@ def summary_table(selection: DeadLetterFilter, context: PageContext) -> Table:
     return paginate(table, context, "errors", size=PAGE_SIZE, total=total, param="dead")
 
 
-def _row(kind: DeadLetterKind, summary: DeadLetterSummary, context: PageContext) -> Row:
-    latest = kind.latest
-    link = context.message_cell(latest.message.id, latest.group, latest.entry).link
-    params = {"topic": latest.message.name}
-    can_filter_errors = not should_redact(context.queue_name, context.permissions)
-    if kind.selection and kind.selection.error and can_filter_errors:
-        params["error"] = kind.selection.error
+def error_cells(title: str, samples: Sequence[tuple[str, str]]) -> tuple[Cell, list[Cell]]:
+    """Return the header and the examples for a kind of error, given (error, URL) pairs."""
+    _error, first_link = samples[0]
+    header = replace(formatting.long_text(title or _("Other errors")), link=first_link)
+    cells_by_text: dict[str, Cell] = {}  # Different errors can have the same text after redaction.
+    for error, link in samples:
+        if error and error != title:
+            cell = replace(formatting.long_text(error), link=link)
+            cells_by_text.setdefault(cell.text, cell)
+    return header, list(cells_by_text.values())
+
+
+def _row(kind: DeadLetterKind, context: PageContext) -> Row:
+    selection, name = kind.selection, kind.latest.message.name
+    criteria = {key: getattr(selection, key) for key in ("topic", "error", *KIND_PARAMS)}
+    params = {key: value for key, value in criteria.items() if value is not None}
     cells = (
-        context.topic_cell(latest.message.name),
+        context.topic_cell(name),
         formatting.count(len(kind.entries), warn=True, link=context.url("dead", **params)),
         formatting.ago(kind.first_at),
-        formatting.ago(latest.died_at),
+        formatting.ago(kind.latest.died_at),
+    )
+    title = selection.origin or selection.error_kind or ""
+    header, samples = error_cells(
+        title,
+        [
+            (
+                letter.error or formatting.reason(letter.reason).text,
+                context.message_cell(letter.message.id, letter.group, letter.entry).link,
+            )
+            for letter in kind.samples
+        ],
     )
     buttons = []
     if context.permissions.act_in_bulk and not context.queue.skipped:  # A job needs all shards.
-        buttons.append(_redrive_button(kind, summary, params))
-    header = formatting.long_text(kind.exception or _("Other errors"))
-    sample = formatting.long_text(latest.error or formatting.reason(latest.reason).text)
-    return Row(replace(header, link=link), cells, buttons, samples=[replace(sample, link=link)])
-
-
-def _redrive_button(
-    kind: DeadLetterKind, summary: DeadLetterSummary, params: dict[str, str]
-) -> Button:
-    """Select the dead letters that the row counts, by filter or else by their ids."""
-    count = len(kind.entries)
-    # Beyond the scan, the filter's text could also match other kinds.
-    if "error" not in params or not summary.is_complete:
-        redrive, _drop = job_buttons({"entry": ",".join(kind.entries)}, count)
-        return redrive
-    redrive, _drop = job_buttons(params | {"upto": summary.cutoff}, count)
-    description = _("Redrive the dead letters of %(topic)s whose error contains “%(error)s”")
-    return replace(redrive, description=printable(description % params))
+        # Entry ids select exactly what the row counts. The topic describes the job in the log.
+        wanted = {"entry": ",".join(kind.entries), "topic": name}
+        redrive, _drop = job_buttons(wanted, len(kind.entries))
+        description = _("Redrive these dead letters: %s") % header.text
+        buttons.append(replace(redrive, description=description))
+    return Row(header, cells, buttons, samples=samples)

@@ -27,7 +27,7 @@ from groupqueue.admin.components import (
     numeric,
 )
 from groupqueue.admin.error_redaction import should_redact
-from groupqueue.admin.filter_params import get_filter_params, parse_dead_letter_filter
+from groupqueue.admin.filter_params import KIND_PARAMS, get_filter_params, parse_dead_letter_filter
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.glossary import REASONS
 from groupqueue.admin.group_tables import rate_field, reason_field
@@ -56,6 +56,9 @@ def get_blocks(context: PageContext) -> list[Block]:
         selection = parse_dead_letter_filter(params)
     except InvalidArgument as error:
         return [*blocks, Notice(text=printable(str(error)), style="error")]
+    if params.keys() & KIND_PARAMS:
+        title = formatting.long_text(selection.origin or selection.error_kind or _("Other errors"))
+        blocks.append(Notice(text=_("Showing only this error: %s") % title.text, style="quiet"))
     # The cutoff keeps bulk actions from including messages that are dead-lettered from now on.
     # If a shard is unavailable, there is no cutoff, and the list is shown without bulk actions.
     cutoff = None
@@ -96,7 +99,14 @@ def _scan(
 
     return queue.run(
         scan_newest(
-            queue.shards, codec, selection, should_stop, cursor=cursor, skipped=queue.skipped
+            queue.shards,
+            codec,
+            selection,
+            should_stop,
+            cursor=cursor,
+            page_size=PAGE_SIZE + 1,
+            skipped=queue.skipped,
+            with_tracebacks=False,
         )
     )
 
@@ -146,7 +156,7 @@ def _page_table(scan: DeadLetterScan, count: int | None, context: PageContext) -
 def export(context: PageContext, action: ActionContext) -> Iterator[str]:
     """Return the lines of a download with all dead letters that match the filter."""
     selection = parse_dead_letter_filter(get_filter_params(context.params))
-    # The page's queue fails fast, which takes a new connection for every 100 dead letters.
+    # The page's queue fails fast, which takes a new connection for every call.
     # The replacement must have the same class, or the download wouldn't be redacted.
     queue_class = type(context.queue)
     queue = queue_class(context.queue_name)
@@ -280,4 +290,5 @@ def _filter_form(context: PageContext) -> Filter:
         ],
         label=_("Filter"),
         clear_url=context.url("dead"),
+        hidden={name: context.params[name] for name in KIND_PARAMS if name in context.params},
     )

@@ -32,11 +32,12 @@ from groupqueue.admin.group_tables import (
     reason_field,
     retry_button,
 )
-from groupqueue.admin.pages.dead_letter_summary import summary_table
+from groupqueue.admin.pages.dead_letter_summary import error_cells, summary_table
 from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.operations.error_summary import (
+    MAX_GROUPS_FOR_PAGES,
     ErrorKind,
     ErrorPage,
     read_error_groups,
@@ -46,7 +47,6 @@ from groupqueue.core.operations.halted_group_search import HaltFilter
 
 PAGE_SIZE = 25
 GROUPS_PER_PAGE = 50
-MAX_CALLS = 5
 
 
 def get_blocks(context: PageContext) -> list[Block]:
@@ -55,7 +55,8 @@ def get_blocks(context: PageContext) -> list[Block]:
         return _group_blocks(context)
     queue = context.queue
     labels = {"topic": _("Task or topic"), "error": _("Error contains")}
-    if should_redact(context.queue_name, context.permissions):
+    hide_text = should_redact(context.queue_name, context.permissions)
+    if hide_text:
         del labels["error"]
     params = get_nonblank(context.params, labels.keys())
     selection = HaltFilter(topic=params.get("topic"), error=params.get("error"))
@@ -66,7 +67,8 @@ def get_blocks(context: PageContext) -> list[Block]:
             selection,
             start=get_start(context),
             limit=PAGE_SIZE,
-            max_calls=MAX_CALLS,
+            max_groups=MAX_GROUPS_FOR_PAGES,
+            hide_text=hide_text,
             make_key=make_key,
         )
     )
@@ -137,7 +139,8 @@ def _group_blocks(context: PageContext) -> list[Block]:
             is_halted=is_halted,
             start=get_start(context),
             limit=GROUPS_PER_PAGE,
-            max_calls=MAX_CALLS,
+            max_groups=MAX_GROUPS_FOR_PAGES,
+            hide_text=should_redact(context.queue_name, context.permissions),
         )
     )
     now = datetime.datetime.now(datetime.UTC)
@@ -179,26 +182,17 @@ def _row(
         formatting.ago(kind.first_at),
         formatting.ago(kind.last_at),
     )
-    link = context.url("group", group=kind.group)
-    header = replace(formatting.long_text(kind.origin or kind.error), link=link)
+    header, samples = error_cells(
+        kind.origin or kind.error,
+        [(sample.error, context.url("group", group=sample.group)) for sample in kind.samples],
+    )
     # Resume only the groups that this row counts: those of its kind that match the page's filter.
     row_selection = replace(kind.halts, error=selection.error, until=selection.until)
     buttons = (
         *_retry_buttons(kind, context),
         *_resume_buttons(row_selection, kind.halted, context, is_exact=is_exact),
     )
-    return Row(header, cells, buttons, samples=_sample_cells(kind, context))
-
-
-def _sample_cells(kind: ErrorKind, context: PageContext) -> list[Cell]:
-    """Return examples of an error's text, each linking to a group that has it."""
-    cells_by_text = {}  # Different errors can have the same text after redaction.
-    for sample in kind.samples:
-        repeats_header = not kind.origin and sample.error == kind.error
-        if not repeats_header:
-            cell = formatting.long_text(sample.error)
-            cells_by_text[cell.text] = replace(cell, link=context.url("group", group=sample.group))
-    return list(cells_by_text.values())
+    return Row(header, cells, buttons, samples=samples)
 
 
 def _retry_buttons(kind: ErrorKind, context: PageContext) -> Iterator[Button]:
@@ -214,7 +208,7 @@ def _resume_buttons(
         return
     if context.queue.skipped:
         return  # Bulk actions need all shards.
-    if selection.error_kind and should_redact(context.queue_name, context.permissions):
+    if selection.error_kind is not None and should_redact(context.queue_name, context.permissions):
         return  # A filter built from redacted error text would not match any groups.
     number = formatting.format_number(halted)
     count = {"count": number if is_exact else _("%s or more") % number}

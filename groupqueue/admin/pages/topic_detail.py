@@ -29,6 +29,7 @@ from groupqueue.admin.components import (
     Table,
     numeric,
 )
+from groupqueue.admin.error_redaction import should_redact
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.graphs import topic_graph
 from groupqueue.admin.group_tables import rate_field, reason_field
@@ -40,6 +41,7 @@ from groupqueue.admin.pages.task_options import limit_notices, option_blocks, re
 from groupqueue.admin.pages.workers import call_blocks
 from groupqueue.admin.payload_display import call_cell
 from groupqueue.admin.request_state import PageContext
+from groupqueue.core.operations.error_summary import MAX_GROUPS_FOR_PAGES
 from groupqueue.core.operations.halted_group_search import HaltFilter
 
 MAX_CALLS = 5
@@ -51,7 +53,16 @@ def get_blocks(context: PageContext) -> list[Block]:
     """Return a topic's state, actions, activity, errors, runs, messages and dead letters."""
     name = context.params["topic"]
     queue = context.queue
-    details = queue.run(read_topic(queue, name, max_calls=MAX_CALLS, make_key=make_key))
+    details = queue.run(
+        read_topic(
+            queue,
+            name,
+            max_calls=MAX_CALLS,
+            max_groups=MAX_GROUPS_FOR_PAGES,
+            hide_text=should_redact(context.queue_name, context.permissions),
+            make_key=make_key,
+        )
+    )
     title = _("Task %s") if details.is_task else _("Topic %s")
     context.titles.append(title % context.topic_cell(name).text)
     limits = read_limits(details, context)

@@ -19,6 +19,7 @@ from groupqueue.core.calls.common import (
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.validators import validate_string
 
+MAX_READ_PER_CALL = 150  # Blocks the server for about 5 ms.
 MAX_REDRIVEN_PER_CALL = 100
 MAX_DROPPED_PER_CALL = 500
 
@@ -44,11 +45,13 @@ def letters(
     *,
     newest_first: bool,
     decode: Callable[[Reply], T],
+    with_tracebacks: bool = True,
 ) -> ScriptCall[T]:
-    """Read the dead letters between two entry ids."""
+    """Read the dead letters between two entry ids. Large ones make the page shorter."""
     validate_limit(limit)
     order = "newest" if newest_first else "oldest"
-    return ScriptCall("letters", prefix, (first, last, limit, order), decode, repeatable=True)
+    arguments = (first, last, limit, order, int(with_tracebacks))
+    return ScriptCall("letters", prefix, arguments, decode, repeatable=True)
 
 
 def redrive(prefix: str, entries: Sequence[str], *, to_tail: bool = False) -> ScriptCall[int]:

@@ -147,12 +147,6 @@ def leased(prefix: str, groups: Sequence[str]) -> ScriptCall[Any]:
     return ScriptCall("leased", prefix, arguments, list, repeatable=True)
 
 
-def dead_errors(prefix: str, newest: str, oldest: str, limit: int) -> ScriptCall[Any]:
-    """Read the dead letters between two entry ids, without their tracebacks."""
-    arguments = (newest, oldest, validate_limit(limit))
-    return ScriptCall("dead_errors", prefix, arguments, list, repeatable=True)
-
-
 def late(prefix: str, age_ms: int) -> ScriptCall[Any]:
     """Read the state of the groups that are most likely to be late."""
     return ScriptCall("late", prefix, (age_ms,), list, repeatable=True)

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import datetime
 import math
-import re
-from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from operator import attrgetter
@@ -13,39 +11,45 @@ from typing import NamedTuple
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
-from groupqueue.core.calls.common import MAX_LISTED_PER_CALL
+from groupqueue.core.calls.dead_letters import MAX_READ_PER_CALL
 from groupqueue.core.codec import Codec
-from groupqueue.core.inspection.dead_letter_ids import NO_ENTRY, format_cutoff, with_shard
+from groupqueue.core.inspection.dead_letter_ids import with_shard
 from groupqueue.core.inspection.dead_letters import (
     DeadLetter,
     DeadLetterFilter,
     dead_letters_decoder,
 )
+from groupqueue.core.inspection.error_kinds import get_exception_class, group_by_kind, pick_samples
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.message_history import HistoryEntry
 from groupqueue.core.shard_router import Shards
 from groupqueue.exceptions import ServerUnavailable
 
-MAX_CALLS = 4
+MAX_SCANNED = 2000
+MIN_SCANNED_PER_SHARD = 500
+MAX_CALLS = 32  # For each shard. A call reads about 0.5 MB at most.
 # One script writes a dead letter and its history entry, but it reads the clock for each.
 _TIME_MARGIN = datetime.timedelta(seconds=1)
-_EXCEPTION_CLASS = re.compile(r"[^\W\d]\w*(?=:(?: |\Z))")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeadLetterKind:
-    """The scanned dead letters that have the same task or topic, and the same exception class."""
+    """The scanned dead letters that have the same kind of error; see `group_by_kind`."""
 
     entries: tuple[str, ...]
     first_at: datetime.datetime
-    latest: DeadLetter
-    selection: DeadLetterFilter | None
-    """A filter by topic and error text, unless it would also match another scanned kind."""
+    """When any of these messages was first dead-lettered, even if it has since been redriven."""
+    samples: tuple[DeadLetter, ...]
+    """The latest dead letter, followed by a few that have other errors."""
+    exception: str
+    """The exception's class, or an empty string if the error doesn't name one."""
+    selection: DeadLetterFilter
+    """A filter for this kind, which also matches the dead letters that weren't scanned."""
 
     @property
-    def exception(self) -> str:
-        """The exception's class, or an empty string if the error doesn't name one."""
-        return _get_exception(self.latest)
+    def latest(self) -> DeadLetter:
+        """The newest of these dead letters."""
+        return self.samples[0]
 
 
 class DeadLetterSummary(NamedTuple):
@@ -58,8 +62,6 @@ class DeadLetterSummary(NamedTuple):
     total: int
     """The number of dead letters, regardless of the filter."""
     is_complete: bool
-    cutoff: str
-    """A value for `DeadLetterFilter.cutoff` that excludes later dead letters."""
 
 
 class _Scan(NamedTuple):
@@ -76,11 +78,16 @@ def summarize_dead_letters(
     *,
     start: int = 0,
     limit: int | None = None,
+    hide_text: bool = False,
 ) -> Flow[DeadLetterSummary]:
-    """Summarize the newest dead letters that match the `topic` and `error` of a filter."""
+    """Summarize the newest dead letters that match the `topic` and `error` of a filter.
+
+    See `group_by_kind` for `hide_text`.
+    """
 
     def scan_shard(prefix: str) -> Flow[_Scan]:
-        return _scan_newest(prefix, codec, math.ceil(MAX_CALLS / shards.layout.in_use))
+        share = math.ceil(MAX_SCANNED / shards.layout.in_use)
+        return _scan_newest(prefix, codec, max(share, MIN_SCANNED_PER_SHARD))
 
     scans = yield from read_shards(shards, scan_shard, skipped)
     shard_count = shards.layout.in_use
@@ -90,19 +97,18 @@ def summarize_dead_letters(
         for letter in scan.letters
         if selection.lets_through(letter)
     ]
-    by_kind = defaultdict[tuple[str, str], list[DeadLetter]](list)
-    for letter in matches:
-        by_kind[letter.message.name, _get_exception(letter)].append(letter)
-    # Sorting by key first keeps ties on the same page between requests.
-    ranked = sorted((by_kind[key] for key in sorted(by_kind)), key=len, reverse=True)
-    newest = {shard: scan.letters[0].entry for shard, scan in scans.items() if scan.letters}
+    matches.sort(key=attrgetter("died_at"), reverse=True)
+    ranked = group_by_kind(matches, attrgetter("message.name"), hide_text=hide_text)
+    kinds = tuple(
+        _build_kind(letters, description, selection, hide_text=hide_text)
+        for (_name, description), letters in ranked[start:][:limit]
+    )
     return DeadLetterSummary(
-        kinds=tuple(_build_kind(letters, matches, selection) for letters in ranked[start:][:limit]),
+        kinds=kinds,
         kind_count=len(ranked),
         scanned=sum(len(scan.letters) for scan in scans.values()),
         total=sum(scan.total for scan in scans.values()),
         is_complete=not skipped and not any(scan.has_more for scan in scans.values()),
-        cutoff=format_cutoff([newest.get(shard, NO_ENTRY) for shard in range(shard_count)]),
     )
 
 
@@ -121,42 +127,47 @@ def find_dead_letters(
         return [None] * len(runs)
 
 
-def _get_exception(letter: DeadLetter) -> str:
-    match = _EXCEPTION_CLASS.match(letter.error)
-    return match.group() if match else ""
-
-
 def _build_kind(
-    letters: Sequence[DeadLetter], matches: Sequence[DeadLetter], base: DeadLetterFilter
+    letters: Sequence[DeadLetter], description: str, base: DeadLetterFilter, *, hide_text: bool
 ) -> DeadLetterKind:
-    latest = max(letters, key=attrgetter("died_at"))
-    exception = _get_exception(latest)
-    selection = DeadLetterFilter(topic=latest.message.name, error=base.error or f"{exception}:")
-    is_named = exception and latest.message.name
-    # A filter matches substrings, so "TimeoutError:" also finds "ReadTimeoutError: …".
-    is_exact = is_named and sum(map(selection.lets_through, matches)) == len(letters)
+    latest = letters[0]
+    selection = DeadLetterFilter(topic=latest.message.name, error=base.error)
+    if latest.origin or hide_text:
+        selection = replace(selection, origin=description)
+    else:
+        selection = replace(selection, error_kind=description)
     return DeadLetterKind(
         entries=tuple(letter.entry for letter in letters),
-        first_at=min(letter.died_at for letter in letters),
-        latest=latest,
-        selection=selection if is_exact else None,
+        first_at=min(letter.first_died_at or letter.died_at for letter in letters),
+        samples=tuple(pick_samples(letters)),
+        exception=latest.origin.partition(" ")[0] or get_exception_class(latest.error),
+        selection=selection,
     )
 
 
-def _read_page(prefix: str, codec: Codec, newest: str, oldest: str) -> Flow[_Scan]:
-    reply = yield calls.inspection.dead_errors(prefix, newest, oldest, MAX_LISTED_PER_CALL)
-    total, _rows, has_more = reply
+def _read_page(
+    prefix: str, codec: Codec, newest: str, oldest: str, limit: int = MAX_SCANNED
+) -> Flow[_Scan]:
+    limit = min(limit, MAX_READ_PER_CALL)
+    reply = yield calls.dead_letters.letters(
+        prefix, newest, oldest, limit, newest_first=True, decode=list, with_tracebacks=False
+    )
+    total, _rows, has_more, *_ = reply
     return _Scan(dead_letters_decoder(codec)(reply).letters, total, bool(has_more))
 
 
-def _scan_newest(prefix: str, codec: Codec, max_calls: int) -> Flow[_Scan]:
-    scan = yield from _read_page(prefix, codec, "+", "-")
-    for _ in range(max_calls - 1):
-        if not scan.has_more:
+def _scan_newest(prefix: str, codec: Codec, limit: int) -> Flow[_Scan]:
+    letters: tuple[DeadLetter, ...] = ()
+    total, has_more = 0, False
+    for _ in range(MAX_CALLS):
+        newest = f"({letters[-1].entry}" if letters else "+"
+        page = yield from _read_page(prefix, codec, newest, "-", limit - len(letters))
+        letters += page.letters
+        total = total or page.total  # Later pages also count dead letters that are too new.
+        has_more = page.has_more and len(letters) < total
+        if not has_more or len(letters) >= limit:
             break
-        page = yield from _read_page(prefix, codec, f"({scan.letters[-1].entry}", "-")
-        scan = _Scan(scan.letters + page.letters, scan.total, page.has_more)
-    return scan
+    return _Scan(letters, total, has_more)
 
 
 def _find_in_shard(
@@ -166,6 +177,7 @@ def _find_in_shard(
     found: dict[HistoryEntry, DeadLetter] = {}
     pending = sorted(runs, key=attrgetter("finished_at"), reverse=True)
     last_read: DeadLetter | None = None
+    scanned = 0
     for _ in range(MAX_CALLS):
         until = pending[0].finished_at + _TIME_MARGIN
         since = pending[-1].finished_at - _TIME_MARGIN
@@ -179,7 +191,8 @@ def _find_in_shard(
             letter = by_id.pop(run.id, None)
             if letter and abs(letter.died_at - run.finished_at) <= _TIME_MARGIN:
                 found[run] = letter
-        if not page.has_more:
+        scanned += len(page.letters)
+        if not page.has_more or scanned >= MAX_SCANNED:
             break
         last_read = page.letters[-1]
         reached = last_read.entered_at + _TIME_MARGIN

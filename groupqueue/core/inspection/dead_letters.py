@@ -16,6 +16,7 @@ from groupqueue.core.inspection.dead_letter_ids import (
     parse_cutoff,
     split_entry,
 )
+from groupqueue.core.inspection.error_kinds import get_exception_class, normalize_error
 from groupqueue.core.inspection.snapshot import decode_int, decode_text
 from groupqueue.core.inspection.stored_messages import StoredMessage, decode_message
 from groupqueue.core.messages import MILLISECOND, from_epoch_ms
@@ -39,10 +40,11 @@ class DeadLetter:
         failures: Number of failed attempts.
         died_at: When it was dead-lettered.
         message: The original message.
-        traceback: The end of the last traceback. Empty if no exception was raised, or if the queue
-            already had too many dead letters to store another traceback.
+        traceback: The end of the last traceback. Empty if no exception was raised. If the shard
+            already had 10,000 dead letters, only the innermost frame is stored.
         redriven: Number of times it has been redriven.
         first_died_at: When it was first dead-lettered, or None if it has never been redriven.
+        origin: The exception class and where it was raised, as in `ErrorKind.origin`.
     """
 
     entry: str
@@ -57,6 +59,7 @@ class DeadLetter:
     traceback: str = field(default="", repr=False)
     redriven: int = 0
     first_died_at: datetime.datetime | None = None
+    origin: str = ""
 
     @property
     def entered_at(self) -> datetime.datetime:
@@ -126,6 +129,11 @@ class DeadLetterFilter:
         since: Match messages dead-lettered at or after this aware datetime.
         until: Match messages dead-lettered before this aware datetime.
         cutoff: A cutoff from `Queue.newest_entries()`. Excludes later dead letters.
+        origin: Exact class and location of the error, as in `DeadLetter.origin`. A class alone,
+            such as "KeyError", matches errors whose location is unknown, and an empty string
+            those that have neither.
+        error_kind: Exact first line of an error whose location is unknown, with numbers and ids
+            replaced by `#`.
 
     Raises:
         InvalidArgument: If a field has the wrong type, `error` is blank or a datetime is naive.
@@ -143,6 +151,8 @@ class DeadLetterFilter:
     since: datetime.datetime | None = None
     until: datetime.datetime | None = None
     cutoff: str | None = None
+    origin: str | None = None
+    error_kind: str | None = None
 
     def __post_init__(self) -> None:
         validate_filter_fields(self)
@@ -186,6 +196,7 @@ class DeadLetterFilter:
             and self.topic in (None, dead_letter.message.topic, dead_letter.message.name)
             and self.reason in (None, dead_letter.reason)
             and contains_text(dead_letter.error, self.error)
+            and self._matches_kind(dead_letter)
             and (self.since is None or self.since <= dead_letter.died_at)
             and (self.until is None or dead_letter.died_at < self.until)
             and (
@@ -193,6 +204,13 @@ class DeadLetterFilter:
                 or entry_sort_key(dead_letter.entry) <= entry_sort_key(self.cutoff)
             )
         )
+
+    def _matches_kind(self, letter: DeadLetter) -> bool:
+        if self.origin not in (None, letter.origin or get_exception_class(letter.error)):
+            return False
+        if self.error_kind is None:
+            return True
+        return not letter.origin and self.error_kind == normalize_error(letter.error)
 
     def before(self, moment_: datetime.datetime | None) -> DeadLetterFilter:
         """Return a copy that excludes messages dead-lettered at or after the given time.
@@ -207,7 +225,8 @@ class DeadLetterFilter:
 
         :meta private:
         """
-        return not self.entries and {self.group, self.topic, self.reason, self.error} == {None}
+        criteria = {self.group, self.topic, self.reason, self.error, self.origin, self.error_kind}
+        return not self.entries and criteria == {None}
 
     def stretches(self, *, newest_first: bool) -> list[tuple[str, str]]:
         """Return the (first, last) entry id ranges to scan, in reading order.
@@ -256,6 +275,7 @@ def _decode_dead_letter(entry: bytes, pairs: list[bytes], codec: Codec) -> DeadL
         traceback=decode_text(fields.get(b"traceback", b"")),
         redriven=decode_int(redriven),
         first_died_at=from_epoch_ms(decode_int(first_ms)) if decode_int(first_ms) else None,
+        origin=decode_text(fields.get(b"origin", b"")),
     )
 
 

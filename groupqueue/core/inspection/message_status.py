@@ -142,8 +142,8 @@ def scan_dead_letters(
     statuses: dict[str, MessageStatus] = {}
     start, end, newest, count = "+", f"({after}" if after else "-", after, 0
     while start and count < limit and len(statuses) < len(message_ids):
-        _, page, *_ = yield calls.dead_letters.letters(
-            prefix, start, end, PAGE_SIZE, newest_first=True, decode=list
+        _, page, has_more, *_ = yield calls.dead_letters.letters(
+            prefix, start, end, PAGE_SIZE, newest_first=True, decode=list, with_tracebacks=False
         )
         if page and not count:
             newest = decode_text(page[0][0])
@@ -152,5 +152,5 @@ def scan_dead_letters(
             if (message_id := split_element(fields.get("element", b""))[0]) in message_ids:
                 error = decode_text(fields.get("error") or fields.get("reason", b""))
                 statuses[message_id] = MessageStatus(state="dead", error=error)
-        start = f"({decode_text(page[-1][0])}" if len(page) == PAGE_SIZE else ""
+        start = f"({decode_text(page[-1][0])}" if has_more else ""
     return statuses, newest

@@ -12,6 +12,7 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.calls.common import pairs_to_dict
 from groupqueue.core.display_names import split_label
+from groupqueue.core.inspection.error_kinds import normalize_error
 from groupqueue.core.inspection.snoozes import SnoozeSummary, decode_snoozes
 from groupqueue.core.inspection.topic_pauses import PausedTopic, decode_pauses
 from groupqueue.core.messages import MAX_TIMESTAMP_MS, from_epoch_ms, split_element, split_subgroup
@@ -460,7 +461,7 @@ def decode_group(row: list[Any], now_ms: int) -> GroupView:
         deliveries=decode_int(fields["deliveries"]),
         failures=decode_int(fields["failures"]),
         last_error=decode_text(fields["error"]),
-        error_kind=decode_text(fields["error_kind"]),
+        error_kind=normalize_error(decode_text(fields["error"])),
         origin=decode_text(fields.get("origin", b"")),
         topic=topic,
         name=head_name,

@@ -29,7 +29,7 @@ from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.shard_router import Shards
 from groupqueue.exceptions import InvalidArgument
 
-DEAD_LETTERS_PER_CALL = calls.dead_letters.MAX_REDRIVEN_PER_CALL
+DEAD_LETTERS_PER_CALL = calls.dead_letters.MAX_READ_PER_CALL
 
 
 class DeadLetterRef(NamedTuple):
@@ -81,6 +81,7 @@ def scan_newest(
     cursor: str = "",
     page_size: int = DEAD_LETTERS_PER_CALL,
     skipped: SkippedShards | None = None,
+    with_tracebacks: bool = True,
 ) -> Flow[DeadLetterScan]:
     """Scan all shards' dead letters in order of entry id, newest first.
 
@@ -92,6 +93,7 @@ def scan_newest(
         cursor: An entry id. Only older entries are scanned.
         page_size: How many to read at once if the filter only selects by time.
         skipped: Collects the unavailable shards.
+        with_tracebacks: Whether to read the tracebacks.
     """
     yield from validate_filter(shards, selection)
     start = cursor and _get_order(cursor)
@@ -106,7 +108,12 @@ def scan_newest(
                 cutoffs = filter(None, (local.cutoff, split_entry(cursor)[1]))
                 local = replace(local, cutoff=min(cutoffs, key=entry_sort_key))
             readers[shard] = DeadLetterReader(
-                prefix, codec, local, newest_first=True, limit=page_size
+                prefix,
+                codec,
+                local,
+                newest_first=True,
+                limit=page_size,
+                with_tracebacks=with_tracebacks,
             )
         page = {letter.entry: letter for letter in (yield from readers[shard].next_page())}
         rows = [
@@ -139,7 +146,7 @@ def newest_entries(shards: Shards) -> Flow[str]:
 
     newest = yield from shards.each(
         lambda prefix: calls.dead_letters.letters(
-            prefix, "+", "-", 1, newest_first=True, decode=decode
+            prefix, "+", "-", 1, newest_first=True, decode=decode, with_tracebacks=False
         )
     )
     return format_cutoff(newest)
@@ -165,6 +172,7 @@ class DeadLetterReader:
         *,
         newest_first: bool = False,
         limit: int = DEAD_LETTERS_PER_CALL,
+        with_tracebacks: bool = True,
     ) -> None:
         validate_filter_type(selection, DeadLetterFilter)
         self.total = 0
@@ -175,6 +183,7 @@ class DeadLetterReader:
         self._decode = dead_letters_decoder(codec)
         self._selection = selection
         self._newest_first = newest_first
+        self._with_tracebacks = with_tracebacks
         # Redis only filters by time. With other criteria, read full pages and filter them here.
         page_size = limit if selection.is_about_time else DEAD_LETTERS_PER_CALL
         self._page_size = min(page_size, DEAD_LETTERS_PER_CALL)
@@ -209,13 +218,14 @@ class DeadLetterReader:
         if self._selection.entries:  # Entries that are close together share a page.
             last = self._ranges[-1][1]
         page: DeadLetterPage
-        page, has_moved = yield calls.dead_letters.letters(
+        page, is_full, has_moved = yield calls.dead_letters.letters(
             self._prefix,
             first,
             last,
             self._page_size,
             newest_first=self._newest_first,
-            decode=lambda reply: (self._decode(reply), b"moved" in reply[2:]),
+            decode=lambda reply: (self._decode(reply), reply[2], b"moved" in reply[3:]),
+            with_tracebacks=self._with_tracebacks,
         )
         if has_moved and self._later_ranges and self._newest_first:
             self._ranges.appendleft(self._later_ranges.pop())
@@ -225,7 +235,6 @@ class DeadLetterReader:
         if has_moved and self._later_ranges:
             self._ranges.append(self._later_ranges.pop())
         self.entries = [dead_letter.entry for dead_letter in page.letters]
-        is_full = first != last and len(self.entries) == self._page_size
         if self._selection.entries:
             self._discard_ranges(first, self.entries[-1] if is_full else last)
             self.entries = [entry for entry in self.entries if entry in self._selection.entries]

@@ -5,8 +5,7 @@ from __future__ import annotations
 import datetime
 import math
 import sys
-from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cache
 from operator import attrgetter
@@ -16,25 +15,40 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.display_names import TASK_TOPICS, split_label
 from groupqueue.core.inspection.dead_letters import contains_text
-from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
-from groupqueue.core.inspection.snapshot import (
-    GroupView,
-    decode_int,
-    decode_text,
-    read_groups,
+from groupqueue.core.inspection.error_kinds import (
+    Identity,
+    group_by_kind,
+    normalize_error,
+    pick_samples,
 )
+from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
+from groupqueue.core.inspection.snapshot import GroupView, decode_int, decode_text, read_groups
 from groupqueue.core.messages import from_epoch_ms, split_subgroup
 from groupqueue.core.operations.halted_group_search import ALL_HALTED, HaltFilter
 from groupqueue.core.shard_router import Shards
 
-# A page of this size blocks the server for 10 to 30 ms.
-GROUPS_PER_CALL = 2000
-MAX_CALLS = 10
-MAX_SAMPLES = 3
+MAX_GROUPS = 20_000
+MAX_GROUPS_FOR_PAGES = 10_000
+# A shard's share of the groups is rounded up to a multiple of this, since shards differ in size.
+SHARE_ROUNDING = 2000
+GROUPS_PER_CALL = 500
+# A call lists fewer groups if their tracebacks are long, or if it must skip many other groups. A
+# scan gives up if its calls average less than this.
+MIN_GROUPS_PER_CALL = 100
 
-# Rows stay lists of bytes until they are displayed, because there can be 20,000 of them.
-_Row = list[bytes]
-_GROUP, _LABEL, _ERROR, _KIND, _ORIGIN, _HALTED_MS, _FIRST_MS, _LAST_MS = _FIELDS = range(8)
+_SEPARATOR = b"\xfe\xfd\xfc"
+
+
+class _Row(NamedTuple):
+    """A failing group. Its name and times are only decoded for display."""
+
+    group: bytes
+    label: str
+    error: str
+    origin: str
+    halted_ms: bytes
+    first_ms: bytes
+    last_ms: bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +76,8 @@ class ErrorKind:
             differs between the groups, only the exception class is given.
         retried: Number of groups that are being retried.
         halted: Number of groups that are halted.
-        first_at: Time of the earliest failure.
+        first_at: When any of the failed messages first failed, even if it has since been retried,
+            resumed or redriven.
         last_at: Time of the latest failure.
         group: An example of an affected group.
         name: A task's dotted path, otherwise the topic.
@@ -131,40 +146,39 @@ def read_errors(
     *,
     start: int = 0,
     limit: int | None = None,
-    max_calls: int = MAX_CALLS,
+    max_groups: int = MAX_GROUPS,
+    hide_text: bool = False,
     make_key: Callable[[bytes], str] = bytes.hex,
 ) -> Flow[ErrorPage]:
     """Summarize the failing groups that match the `topic` and `error` of a filter.
 
     `make_key` turns the text that identifies a kind of error into a key for `read_error_groups`.
+    See `group_by_kind` for `hide_text`.
     """
-    scans = (yield from _scan_shards(shards, skipped, max_calls)).values()
+    scans = (yield from _scan_shards(shards, skipped, max_groups)).values()
     rows = [row for scan in scans for row in scan.rows]
     seen, is_complete = len(rows), not skipped and all(scan.is_complete for scan in scans)
     is_exact = is_complete
     if selection.error:
         rows = _filter_by_error(rows, selection.error)
     if selection.topic:
-        names = cache(lambda label: split_label(decode_text(label)))
+        names = cache(split_label)
         # If a failure has no recorded name, `find_halted` reads it from the group's first message.
-        halted_names = {names(row[_LABEL])[1] for row in rows if row[_HALTED_MS]}
+        halted_names = {names(row.label)[1] for row in rows if row.halted_ms}
         is_exact &= halted_names.isdisjoint(("", *TASK_TOPICS))
-        rows = [row for row in rows if selection.topic in names(row[_LABEL])]
-    by_kind = defaultdict[bytes, list[_Row]](list)
-    for row in rows:
-        by_kind[_identify(row)].append(row)
-    # Sorting by key first keeps ties on the same page between requests.
-    ranked = sorted((by_kind[key] for key in sorted(by_kind)), key=len, reverse=True)
+        rows = [row for row in rows if selection.topic in names(row.label)]
+    ranked = group_by_kind(rows, attrgetter("label"), hide_text=hide_text)
     shown = ranked[start:][:limit]
-    kinds = tuple(map(_summarize, shown))
+    kinds = tuple(_summarize(*kind, hide_text=hide_text) for kind in shown)
+    halted = sum(1 for row in rows if row.halted_ms)
     return ErrorPage(
         ErrorOverview(kinds, sum(scan.total for scan in scans), seen, is_complete),
         total=len(ranked),
-        halted=sum(1 for row in rows if row[_HALTED_MS]),
-        retried=sum(1 for row in rows if not row[_HALTED_MS]),
+        halted=halted,
+        retried=len(rows) - halted,
         is_exact=is_exact,
         until=from_epoch_ms(min(scan.started_ms for scan in scans)),
-        keys=tuple(make_key(_identify(rows[0])) for rows in shown),
+        keys=tuple(make_key(_encode_identity(identity)) for identity, _rows in shown),
     )
 
 
@@ -186,17 +200,22 @@ def read_error_groups(
     is_halted: bool,
     start: int,
     limit: int,
-    max_calls: int,
+    max_groups: int,
+    hide_text: bool,
 ) -> Flow[ErrorGroups]:
     """List by name the halted or retrying groups behind one of the counts of `read_errors`."""
-    scans = yield from _scan_shards(shards, skipped, max_calls)
-    get_key = cache(make_key)
-    members = sorted(
-        (row[_GROUP].decode(errors="surrogateescape"), shard)
-        for shard, scan in scans.items()
-        for row in (_filter_by_error(scan.rows, error) if error else scan.rows)
-        if bool(row[_HALTED_MS]) == is_halted and get_key(_identify(row)) == key
-    )
+    scans = yield from _scan_shards(shards, skipped, max_groups)
+    members: list[tuple[str, int]] = []
+    for shard, scan in scans.items():
+        matches = _filter_by_error(scan.rows, error) if error else scan.rows
+        for identity, rows in group_by_kind(matches, attrgetter("label"), hide_text=hide_text):
+            if make_key(_encode_identity(identity)) == key:
+                members += (
+                    (row.group.decode(errors="surrogateescape"), shard)
+                    for row in rows
+                    if bool(row.halted_ms) == is_halted
+                )
+    members.sort()
     page = members[start:][:limit]
 
     def describe(prefix: str) -> Flow[list[GroupView]]:
@@ -210,23 +229,21 @@ def read_error_groups(
 
 def find_retrying(prefix: str, topic: str, failed_ms: int) -> Flow[list[str]]:
     """Return a topic's retrying groups and subgroups that last failed by the given time."""
-    names = cache(lambda label: split_label(decode_text(label)))
+    names = cache(split_label)
     return [
-        row[_GROUP].decode(errors="surrogateescape")
+        row.group.decode(errors="surrogateescape")
         for row in (yield from _scan(prefix, sys.maxsize)).rows
-        if topic in names(row[_LABEL])
-        and not row[_HALTED_MS]
-        and decode_int(row[_LAST_MS]) <= failed_ms
+        if topic in names(row.label) and not row.halted_ms and decode_int(row.last_ms) <= failed_ms
     ]
 
 
-def _identify(row: _Row) -> bytes:
-    return row[_LABEL] + b"\xfe" + (row[_ORIGIN] or row[_KIND])
+def _encode_identity(identity: Identity) -> bytes:
+    return b"\xfe".join(part.encode() for part in identity)
 
 
 def _filter_by_error(rows: Sequence[_Row], error: str) -> list[_Row]:
-    matches = cache(lambda text: contains_text(decode_text(text), error))
-    return [row for row in rows if matches(row[_ERROR] + b"\n" + row[_KIND])]
+    matches = cache(lambda text: contains_text(f"{text}\n{normalize_error(text)}", error))
+    return [row for row in rows if matches(row.error)]
 
 
 class _Scan(NamedTuple):
@@ -237,54 +254,77 @@ class _Scan(NamedTuple):
 
 
 def _scan_shards(
-    shards: Shards, skipped: SkippedShards | None, max_calls: int
+    shards: Shards, skipped: SkippedShards | None, max_groups: int
 ) -> Flow[dict[int, _Scan]]:
-    """Read each shard's failing groups, using that shard's share of `max_calls`."""
-    return read_shards(
-        shards, lambda prefix: _scan(prefix, math.ceil(max_calls / shards.layout.in_use)), skipped
-    )
+    """Read each shard's failing groups, up to about that shard's share of `max_groups`."""
+
+    def scan_shard(prefix: str) -> Flow[_Scan]:
+        share = math.ceil(max_groups / shards.layout.in_use / SHARE_ROUNDING) * SHARE_ROUNDING
+        return _scan(prefix, share)
+
+    return read_shards(shards, scan_shard, skipped)
 
 
-def _scan(prefix: str, max_calls: int) -> Flow[_Scan]:
+def _scan(prefix: str, max_groups: int) -> Flow[_Scan]:
     rows: dict[bytes, _Row] = {}  # Pages may overlap.
     cursor, total, started_ms = b"0", 0, 0
-    for _ in range(max_calls):
-        total, cursor, now_ms, data = yield calls.inspection.errors(
+    for _ in range(max_groups // MIN_GROUPS_PER_CALL):
+        total, cursor, now_ms, *columns = yield calls.inspection.errors(
             prefix, cursor.decode(), GROUPS_PER_CALL
         )
         started_ms = started_ms or now_ms
-        page = (line.split(b"\xfe") for line in data.split(b"\xfd"))
-        # Only corrupt data contains the separators.
-        rows |= {row[_GROUP]: row for row in page if len(row) == len(_FIELDS)}
-        if cursor == b"0":
+        rows |= {row.group: row for row in _decode_rows(columns)}
+        if cursor == b"0" or len(rows) > max_groups:
             break
     return _Scan(list(rows.values()), max(total, len(rows)), started_ms, cursor == b"0")
 
 
-def _summarize(rows: Sequence[_Row]) -> ErrorKind:
-    first = rows[0]
-    topic, name = split_label(decode_text(first[_LABEL]))
-    is_uniform = all(row[_KIND] == first[_KIND] for row in rows)
-    examples: dict[bytes, bytes] = {}
-    for row in rows:
-        examples.setdefault(row[_ERROR], split_subgroup(row[_GROUP])[0])
-        if len(examples) == MAX_SAMPLES:
-            break
-    samples = [
-        ErrorSample(decode_text(group), decode_text(error)) for error, group in examples.items()
+def _decode_rows(columns: Sequence[bytes]) -> Iterable[_Row]:
+    if not any(columns):
+        return ()
+    # Working on whole columns is much faster than decoding one row at a time.
+    groups, errors, details, origins, failures, pauses, streaks = (
+        column.split(_SEPARATOR) for column in columns
+    )
+    decode = cache(decode_text)  # Most groups have the same label and origin.
+    labels = [decode(line.partition(b" ")[2]) for line in details]
+    texts = [error.decode(errors="replace") for error in errors]
+    halted_ms = [pause.split(b" ", 2)[1] if pause[:7] == b"halted " else b"" for pause in pauses]
+    first_ms = [
+        streak or entry.partition(b" ")[2] for streak, entry in zip(streaks, failures, strict=True)
     ]
-    times = {row[_FIRST_MS] for row in rows} | {row[_LAST_MS] or row[_HALTED_MS] for row in rows}
-    times.discard(b"")  # The others have the same number of digits, so they compare as bytes.
-    halted = sum(1 for row in rows if row[_HALTED_MS])
+    last_ms = [line.partition(b" ")[0] for line in details]
+    fields = (groups, labels, texts, map(decode, origins), halted_ms, first_ms, last_ms)
+    return map(_Row._make, zip(*fields, strict=True))
+
+
+def _summarize(identity: Identity, rows: Sequence[_Row], *, hide_text: bool) -> ErrorKind:
+    label, description = identity
+    topic, name = split_label(label)
+    origin = rows[0].origin
+    error = normalize_error(rows[0].error)
+    if hide_text:
+        # All that the rows have in common is the class, which redaction keeps in this form.
+        exception = description.partition(" ")[0]
+        error = exception and f"{exception}: "
+    elif origin and any(normalize_error(text) != error for text in {row.error for row in rows}):
+        error = origin.partition(" ")[0]
+    samples = tuple(
+        ErrorSample(decode_text(split_subgroup(row.group)[0]), row.error)
+        for row in pick_samples(rows)
+    )
+    times = {row.first_ms for row in rows} | {row.last_ms or row.halted_ms for row in rows}
+    times = set(filter(bytes.isdigit, times))  # They are equally long, so they compare as bytes.
+    halted = sum(1 for row in rows if row.halted_ms)
     return ErrorKind(
         topic=topic,
         name=name,
-        error=decode_text(first[_KIND] if is_uniform else first[_ORIGIN].partition(b" ")[0]),
-        origin=decode_text(first[_ORIGIN]),
+        error=error,
+        origin=origin,
         retried=len(rows) - halted,
         halted=halted,
         first_at=from_epoch_ms(decode_int(min(times))) if times else None,
         last_at=from_epoch_ms(decode_int(max(times))) if times else None,
         group=samples[0].group,
-        samples=tuple(samples),
+        samples=samples,
     )

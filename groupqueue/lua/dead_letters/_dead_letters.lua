@@ -13,7 +13,8 @@
 --@include format_int
 --@include delete_scheduled
 --@include record_dead_letter
-local MAX_WITH_TRACEBACK = 10000 -- To save memory, a stream of this length gets no more tracebacks.
+--@lazy get_innermost_frame
+local MAX_WITH_TRACEBACK = 10000 -- To save memory, a stream of this length gets no more full tracebacks.
 
 -- Return a dead letter's optional fields as {name, value, …}:
 --   width      the limit of a concurrent group, which a redrive restores
@@ -30,9 +31,10 @@ local function get_optional_fields(shard, group, parent, id, details)
   if width then add("width", format_int(width)) end
   details = details or redis.pcall("HGET", shard.prefix .. ":details", group)
   local traceback = type(details) == "string" and string.match(details, "\n(.+)$")
-  if traceback and redis.call("XLEN", shard.prefix .. ":dead") < MAX_WITH_TRACEBACK then
-    add("traceback", traceback)
+  if traceback and redis.call("XLEN", shard.prefix .. ":dead") >= MAX_WITH_TRACEBACK then
+    traceback = get_innermost_frame(traceback) -- Errors are grouped by it.
   end
+  if traceback then add("traceback", traceback) end
   local redriven = redis.pcall("GET", shard.prefix .. ":redriven:" .. id)
   if type(redriven) == "string" then add("redriven", redriven) end
   return fields

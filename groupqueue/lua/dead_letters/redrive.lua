@@ -26,6 +26,8 @@
 --@include watch_message
 --@include record_changes
 --@include keep_task_record
+--@include get_subgroup_name
+--@include record_first_failure
 local REDRIVEN_TTL_SECONDS = "2592000"
 
 local to_front = ARGV[1] == "front"
@@ -124,6 +126,20 @@ local function make_due(group, tier, due_ms)
   end
 end
 
+-- If a redriven message fails again, its error isn't new. Only a head's first failure can be recorded, but in a
+-- concurrent group, each message becomes the head of a subgroup.
+local function record_first_failures(group, redrive_records)
+  for position, element in ipairs(group.elements) do
+    local id = string.sub(element, 1, ID_LENGTH)
+    local first_ms = string.match(redrive_records[id], "%d+$")
+    if group.width then
+      record_first_failure(shard, get_subgroup_name(group.name, id), id, first_ms)
+    elseif position == 1 and (to_front or group.was_empty) then
+      record_first_failure(shard, group.name, id, first_ms)
+    end
+  end
+end
+
 local function redrive_group(group, due_ms)
   local tier = redis.call("HGET", prefix .. ":prio", group.name)
   local is_new = not tier and group.was_empty
@@ -154,6 +170,7 @@ if #entry_ids == 0 then return { 0 } end
 for index, group in ipairs(groups) do
   local due_ms = shard.now - (#groups - index) / 1000 -- 1 µs apart, which keeps the order.
   redrive_group(group, due_ms)
+  record_first_failures(group, redrive_records)
 end
 for id, record in pairs(redrive_records) do
   redis.call("SET", prefix .. ":redriven:" .. id, record, "EX", REDRIVEN_TTL_SECONDS)

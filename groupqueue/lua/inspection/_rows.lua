@@ -10,7 +10,7 @@
 --   deliveries, failures    the head's counters
 --   interruptions           how often the head has been interrupted
 --   is_quarantined          1 if the head is waiting for an isolation process
---   error, error_kind       the head's last error and its normalised form; see normalize_error
+--   error                   the head's last error
 --   origin                  that error's class and where it was raised; see get_error_origin
 --   topic                   the head's topic, if it has failed
 --   unhandled               "<ms> <topic>" if no worker had a handler; see also get_paused_topic
@@ -28,7 +28,6 @@
 --@include get_width
 --@include try_read
 --@include get_next_allowed_us
---@include normalize_error
 --@include get_error_origin
 --@include get_subgroups
 --@include get_paused_topic
@@ -71,7 +70,6 @@ local function add_error_fields(shard, summary)
   summary.error = read_group_field(shard, "errors", summary.group)
   summary.unhandled = read_group_field(shard, "unhandled", summary.group)
   if summary.error == "" and summary.unhandled == "" then return end
-  summary.error_kind = normalize_error(summary.error)
   -- The entries of both `details` and `unhandled` start with the line "<ms> <topic>".
   local details
   if summary.error ~= "" then details = read("HGET", shard.prefix .. ":details", summary.group) end
@@ -118,7 +116,7 @@ local function describe_group(shard, group, tier, due)
     -- The defaults for the four steps below, one line for each step.
     left_ms = 0, holder = "", heard_ms = "",
     interruptions = 0, is_quarantined = 0, is_holding = 0,
-    error_kind = "", topic = "", origin = "",
+    topic = "", origin = "",
     width = 0, started = 0, in_flight = 0, halted = 0,
   }
   add_lease_fields(shard, summary)
@@ -150,20 +148,6 @@ end
 local function count_held_groups(shard)
   if shard.flags == "" then return shard.size.paused end
   return shard.size.paused - 1 -- One field holds the queue's flags.
-end
-
---@define normalize_error
--- Return the first line of an error with numbers, ids and addresses replaced by `#`, so that similar errors
--- can be grouped. For example, "order 17 timed out at 10.0.0.1:80" becomes "order # timed out at #".
-local MAX_ERROR_KIND_BYTES = 300
-
-local function normalize_error(text)
-  local first_line = string.match(text, "^[^\n]*")
-  local kind = string.sub(first_line, 1, MAX_ERROR_KIND_BYTES)
-  if not string.find(kind, "%d") then return kind end
-  kind = string.gsub(kind, "%f[%w]%a*%d%w*", "#") -- Words that contain a digit.
-  kind = string.gsub(kind, "#[%x%-.:,#]*#", "#") -- Sequences of such words, as in a UUID.
-  return kind
 end
 
 --@define get_error_origin

@@ -4,6 +4,7 @@
 -- Make an unleased group or subgroup the first of its tier. A halt is lifted and resets the head's attempts.
 --@include watch_head
 --@include get_tier
+--@include keep_first_failure
 --@include clear_head_state
 --@include get_parent_group
 --@include apply_hold
@@ -25,6 +26,7 @@ local function retry_head(shard, group)
   local ready_key = shard.prefix .. ":ready:" .. get_tier(shard, group)
   local deleted_record = delete_pause(shard, group) -- The halt or pause, if there was one.
   if deleted_record then
+    keep_first_failure(shard, group)
     clear_head_state(shard, { group })
     offer_all_slots(shard, group)
   end

@@ -22,6 +22,7 @@ end
 --@include format_int
 --@include try_read
 --@include get_parent_group
+--@lazy keep_first_failure
 local MAX_RESUME_KEYS = 4 -- For the queue, the group, the topic and the task. A corrupt label could add more.
 
 -- Return when the queue, a group, or the topic or task of the group's head was last resumed, or 0.
@@ -50,6 +51,7 @@ local function read_failures(shard, group)
   if not failure_count then return "0" end
   local resumed_ms = get_resumed_ms(shard, group)
   if tonumber(first_failure_ms) < resumed_ms then
+    keep_first_failure(shard, group)
     failures = failure_count .. " " .. format_int(resumed_ms)
     redis.call("HSET", failures_key, group, failures)
   end

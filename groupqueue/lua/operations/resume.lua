@@ -14,6 +14,7 @@
 --@include format_int
 --@include format_score
 --@include get_tier
+--@include keep_first_failure
 --@include clear_head_state
 --@include apply_hold
 --@include get_subgroups
@@ -48,7 +49,10 @@ local function resume_group(name, due_ms)
   else
     score = apply_hold(shard, name, format_score(due_ms)) -- Later, if the head was published with `hold`.
   end
-  if state == "halted" then clear_head_state(shard, { name }) end
+  if state == "halted" then
+    keep_first_failure(shard, name)
+    clear_head_state(shard, { name })
+  end
   redis.call("ZADD", prefix .. ":ready:" .. get_tier(shard, name), "XX", score, name)
   watch_head(shard, name) -- Create a receipt for the head.
   return state

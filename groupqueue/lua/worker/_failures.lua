@@ -53,6 +53,7 @@ end
 -- tracebacks is capped.
 --@include format_int
 --@include record_unhandled
+--@lazy get_innermost_frame
 local MAX_TRACEBACKS = 10000
 
 local function record_details(shard, group, details)
@@ -62,7 +63,7 @@ local function record_details(shard, group, details)
   if type(count) == "number" and count >= MAX_TRACEBACKS then
     -- Keep only the topic and the innermost frame, by which errors are grouped.
     local topic = string.match(details, "^[^\n]*")
-    local innermost_frame = string.match(details, '^.*(  File "[^\n]*)')
+    local innermost_frame = get_innermost_frame(details)
     details = topic
     if innermost_frame then details = topic .. "\n" .. innermost_frame end
   end
@@ -78,6 +79,12 @@ local function record_error(shard, group, text, topic, details)
   elseif added == 0 then -- The error has replaced an earlier error, which may have been the lack of a handler.
     redis.pcall("HDEL", shard.prefix .. ":unhandled", group)
   end
+end
+
+--@define get_innermost_frame
+-- Return the line of a traceback's last frame, or nil. It is all that get_error_origin needs.
+local function get_innermost_frame(traceback)
+  return string.match(traceback, '^.*(  File "[^\n]*)')
 end
 
 --@define record_unhandled

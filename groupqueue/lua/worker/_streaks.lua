@@ -6,6 +6,9 @@
 --                   while that id is the head, so a success ends it without a write.
 --   expiries        "<minute of the last failure> <label>" → first_ms, for messages that expired after failing
 -- Both last 25 hours, to span two runs of a daily schedule.
+--
+-- An operator's action can reset a head's counters. `streak:<group>` is then just "<id> <first_ms>", for 30 days. Only
+-- the summary of errors reads this form, because the checks give such a head a fresh start.
 --@const STREAK_TTL_SECONDS "90000"
 
 --@define read_inherited_streak
@@ -45,6 +48,35 @@ local function inherit_streak(shard, group, head, survivor_id)
   local fields = { survivor_id, format_int(streak.first_ms), format_int(streak.last_ms), streak.label }
   redis.call("SET", shard.prefix .. ":streak:" .. group, table.concat(fields, " "), "EX", STREAK_TTL_SECONDS)
   return streak.first_ms
+end
+
+--@define record_first_failure
+-- Record when the message `id` first failed, unless the group has a streak for it already.
+--@include try_read
+local FIRST_FAILURE_TTL_SECONDS = "2592000"
+
+local function record_first_failure(shard, group, id, first_ms)
+  local key = shard.prefix .. ":streak:" .. group
+  local stored = try_read("GET", key) or ""
+  local stored_id, stored_ms, rest = string.match(stored, "^(%x+) (%d+)(.*)$")
+  if stored_id == id then
+    local is_inherited = rest ~= ""
+    if is_inherited then return end
+    first_ms = stored_ms
+  end
+  redis.call("SET", key, id .. " " .. first_ms, "EX", FIRST_FAILURE_TTL_SECONDS)
+end
+
+--@define keep_first_failure
+-- Record when a group's head first failed, if it has. Call this before its `failures` entry is deleted or restarted.
+--@include try_read
+--@include record_first_failure
+local function keep_first_failure(shard, group)
+  local first_ms = string.match(try_read("HGET", shard.prefix .. ":failures", group) or "", " (%d+)$")
+  -- A crash has no entry in `failures`.
+  first_ms = first_ms or string.match(try_read("HGET", shard.prefix .. ":details", group) or "", "^%d+")
+  local head = first_ms and try_read("LINDEX", shard.prefix .. ":q:" .. group, "0")
+  if head then record_first_failure(shard, group, string.sub(head, 1, ID_LENGTH), first_ms) end
 end
 
 --@define record_expired_streak

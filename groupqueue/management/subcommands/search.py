@@ -152,7 +152,13 @@ def _format_dead_letters(summary: DeadLetterSummary) -> str:
         )
         for kind in summary.kinds
     ]
-    lines = [output.table(_DEAD_LETTER_COLUMNS, rows, empty="no matching dead letters")]
+    table = output.table(_DEAD_LETTER_COLUMNS, rows, empty="no matching dead letters").split("\n")
+    lines = table[: len(table) - len(rows)]
+    for row, kind in zip(table[len(lines) :], summary.kinds, strict=True):
+        lines.append(row)
+        if kind.latest.origin:
+            lines.append(f"  {printable(kind.latest.origin)}")
+        lines += (f"    {excerpt(sample.error)}" for sample in kind.samples[1:])
     if len(rows) < summary.kind_count:
         lines.append(
             f"showing {len(rows):,} of {summary.kind_count:,} errors; use --start to see the others"
@@ -167,6 +173,7 @@ def _dead_letters_to_dict(summary: DeadLetterSummary) -> dict[str, object]:
             "topic": kind.latest.message.topic,
             "name": kind.latest.message.name,
             "exception": kind.exception,
+            "origin": kind.latest.origin,
             "error": kind.latest.error,
             "count": len(kind.entries),
             "first_at": kind.first_at.isoformat(timespec="milliseconds"),

@@ -552,10 +552,6 @@ async def _leased(shard: Shard) -> Operation:
     return lambda: shard.transport.perform(calls.inspection.leased(shard.prefix, ["second"]))
 
 
-async def _dead_errors(shard: Shard) -> Operation:
-    return lambda: shard.transport.perform(calls.inspection.dead_errors(shard.prefix, "+", "-", 9))
-
-
 async def _describe(shard: Shard) -> Operation:
     await shard.publish("second")
     return lambda: shard.transport.perform(calls.inspection.describe(shard.prefix, ["second"]))
@@ -679,7 +675,6 @@ CASES = {
     "locate": Case("locate", _locate),
     "rank": Case("rank", _rank),
     "leased": Case("leased", _leased),
-    "dead_errors": Case("dead_errors", _dead_errors),
     "describe": Case("describe", _describe, ("q:second", "lock:second")),
     "held": Case("held", _held, ("q:second", "lock:second")),
     "inspect": Case("inspect", _inspect, ("q:second", "lock:second", "worker:w")),
