@@ -22,6 +22,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import closing
+from functools import partial
 from threading import Lock
 from typing import Any, NamedTuple
 from unittest.mock import patch
@@ -101,7 +102,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     os.environ["GROUPQUEUE_BENCHMARK_SHARDS"] = str(options.shards)
     with temporary_server(options.server, options.connect) as server, server.client() as monitor:
         call_command("migrate", run_syncdb=True, verbosity=0)
-        _fill(options.scale, options.workers)
+        _fill(options.scale)
         task_id = _run_tasks(math.ceil(TASKS * options.scale))
         urls = [url for url in _get_urls(task_id) if any(text in url for text in options.only)]
         if not urls:
@@ -111,6 +112,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print(f"{'ms':>5} {'Python':>6} {'Redis':>6} {'longest call':>12} {'round trips':>11} page")
         pages = []
         for url in urls:
+            _send_heartbeats(int(options.workers * options.scale))
             pages.append(_measure_page(url, client, monitor))
             _print_page(pages[-1], options.shards, with_calls=options.calls)
     result = {"pages": [page._asdict() for page in pages], "tables": {"pages": _summarize(pages)}}
@@ -155,7 +157,7 @@ def _summarize(pages: Sequence[Measurement]) -> str:
     return report.format_markdown([list(figures), [f"{value:,.0f}" for value in figures.values()]])
 
 
-def _fill(scale: float, workers: int) -> None:
+def _fill(scale: float) -> None:
     """Fill each shard with sample data, then store the shard layout."""
     shards, client = get_queue().shards, get_transport("default").client
     groups: defaultdict[int, list[str]] = defaultdict(list)
@@ -163,7 +165,7 @@ def _fill(scale: float, workers: int) -> None:
         groups[shards.layout.shard_of(f"order-{number}")].append(f"order-{number}")
     for shard, names in groups.items():
         with closing(RedisTransport(client, shards.prefix(shard))) as transport:
-            _fill_shard(transport, names, scale / shards.setting, int(workers * scale))
+            _fill_shard(transport, names, scale / shards.setting)
             _fill_history(transport, names)
     if shards.setting > 1:
         get_queue().perform(
@@ -171,10 +173,8 @@ def _fill(scale: float, workers: int) -> None:
         )
 
 
-def _fill_shard(
-    transport: RedisTransport, groups: Sequence[str], scale: float, workers: int
-) -> None:
-    """Publish messages, fail some groups and register the workers."""
+def _fill_shard(transport: RedisTransport, groups: Sequence[str], scale: float) -> None:
+    """Publish messages and fail some groups."""
     body = b'["orders.paid",{"n":1}]'
     for _ in range(DEPTH):
         for chunk in calls.common.chunked(groups, 1000):
@@ -193,26 +193,34 @@ def _fill_shard(
                 0,
                 visibility=300,
             )
+
+
+def _send_heartbeats(workers: int) -> None:
+    """Register the workers. Without recent heartbeats, the pages wouldn't list their calls."""
+    queue = get_queue()
     stack = tuple(StackFrame(f"/srv/shop/module_{line}.py", line, "run") for line in range(20))
     call = RunningCall(
         topic="orders.paid",
         name="orders.paid",
-        groups=(groups[0],),
+        groups=("order-0",),
         group_count=1,
         seconds=90,
         stack=stack,
     )
     call_report = (CALLS, encode_report([call] * CALLS))
     for number in range(workers):
-        running = encode_running([("orders.paid", groups[number % len(groups)], 1.5)])
+        running = encode_running([("orders.paid", f"order-{number}", 1.5)])
         fields: dict[str, str | int] = {"host": f"web-{number}", "running": running}
-        heartbeat = calls.worker.heartbeat(
-            transport.prefix, f"w-{number}", fields, retention_ms=3_600_000, report=call_report
+        heartbeat = partial(
+            calls.worker.heartbeat,
+            worker_id=f"w-{number}",
+            fields=fields,
+            retention_ms=3_600_000,
+            report=call_report,
         )
-        transport.perform(heartbeat)
+        queue.run(queue.shards.each(heartbeat))
         work = [(f"topic-{topic}", TopicStats({"handled": 9, 40: 9})) for topic in range(20)]
-        if transport.prefix == get_queue().prefix:
-            transport.perform(calls.worker.report_metrics(transport.prefix, work))
+        queue.perform(calls.worker.report_metrics(queue.prefix, work))
 
 
 def _fill_history(transport: RedisTransport, groups: Sequence[str]) -> None:
@@ -262,6 +270,9 @@ def _get_urls(task_id: str) -> Iterator[str]:
     yield f"edit/?group={halted.group}"
     yield "groups/?order=messages"
     yield "groups/?order=held"
+    yield "groups/?order=leased"
+    yield "groups/?order=parked"
+    yield "topic/?topic=topic-1"
     yield "dead/?error=nothing"
     yield f"letter/?entry={dead_letter.entry}"
     yield f"group/?group={last.group}"

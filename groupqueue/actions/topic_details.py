@@ -14,6 +14,7 @@ from groupqueue.actions.declared_tasks import find_task
 from groupqueue.actions.problems.wording import describe_paused, describe_unhandled
 from groupqueue.actions.topics import describe_older_workers
 from groupqueue.core.calls import Flow
+from groupqueue.core.calls.common import MAX_LISTED_PER_CALL
 from groupqueue.core.display_names import TASK_TOPICS
 from groupqueue.core.generated_groups import CONCURRENCY_PREFIX
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
@@ -118,21 +119,25 @@ def read_topic(
     name: str,
     *,
     max_calls: int,
+    max_running: int | None = None,
     max_groups: int = MAX_GROUPS,
     hide_text: bool = False,
     make_key: Callable[[bytes], str] = bytes.hex,
 ) -> Flow[TopicDetails]:
     """Read a topic's details.
 
-    `max_calls` bounds each scan of messages. The other options are those of `read_errors`.
+    `max_calls` bounds each scan of messages, and `max_running` the running calls that are listed.
+    The other options are those of `read_errors`.
     """
     codec = conf.get_config(queue.name).codec
     shards = queue.shards
     skipped = queue.skipped
     validate_topic(name)
-    snapshot = yield from read_snapshot(shards, limit=1, skipped=skipped, count_halted=False)
+    snapshot = yield from read_snapshot(
+        shards, limit=1, skipped=skipped, count_halted=False, only="none"
+    )
     minutes = yield from _read_minutes(queue, name)
-    reports = yield from _read_running_calls(queue, snapshot, name)
+    reports = yield from _read_running_calls(queue, snapshot, name, max_running)
     errors = yield from read_errors(
         shards,
         skipped,
@@ -154,7 +159,14 @@ def read_topic(
     task = find_task(name)
     groups = _get_limited_groups(task, [report for _worker, report in reports])
     unfinished = yield from read_unfinished(
-        shards, name, codec, max_calls, skipped, has_halted=may_have_halted, known_groups=groups
+        shards,
+        name,
+        codec,
+        max_calls * MAX_LISTED_PER_CALL,
+        skipped,
+        queue_messages=sum(tier.messages for tier in snapshot.tiers),
+        has_halted=may_have_halted,
+        known_groups=groups,
     )
     # The backlog is counted by topic. Pausing the topic that carries a task also stops the task.
     names = {name, *unfinished.backlog}
@@ -222,18 +234,13 @@ def _read_minutes(queue: PartialQueue, name: str) -> Flow[Mapping[int, str]]:
 
 
 def _read_running_calls(
-    queue: PartialQueue, snapshot: Snapshot, name: str
+    queue: PartialQueue, snapshot: Snapshot, name: str, limit: int | None
 ) -> Flow[list[tuple[WorkerView, CallReport]]]:
     """Return the responsive workers that are running a topic, each with only that topic's calls."""
     live_workers = tuple(worker for worker in snapshot.workers if not is_unresponsive(worker))
     live_snapshot = replace(snapshot, workers=live_workers, lost_workers=())
-    reports = yield from read_reports(queue.shards, live_snapshot)
-    matches = []
-    for worker, report in reports:
-        calls = tuple(call for call in report.calls if name in (call.topic, call.name))
-        if calls:
-            matches.append((worker, CallReport(calls=calls, call_count=len(calls))))
-    return matches
+    reports = yield from read_reports(queue.shards, live_snapshot, name=name, limit=limit)
+    return [(worker, report) for worker, report in reports if report.call_count]
 
 
 def _sum(minutes: Iterable[str]) -> TopicStats:

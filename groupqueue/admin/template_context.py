@@ -120,8 +120,7 @@ def _page_tabs(page: str, context: PageContext, *, is_available: bool) -> list[T
     """Return a tab for each page of the queue. The overview has none, because it has no queue."""
     if page == OVERVIEW:
         return []
-    # A page should make at most ten round trips to Redis. Searches and detail pages can need more,
-    # so they omit the counts.
+    # Searches and detail pages are costly enough without the counts.
     is_search_or_detail = bool(PAGES[page].required_param)
     has_all_shards = is_available and not context.queue.skipped
     has_counts = has_all_shards and not is_search_or_detail

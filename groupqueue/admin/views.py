@@ -303,6 +303,7 @@ class Views:
             params["selected"] = ",".join(request.GET.getlist("selected"))
         permissions = self._get_permissions(request)
         reject_error_filters(queue, permissions, params)
+        get_path = cache(self._get_path)  # A page has hundreds of links, and reverse() is slow.
 
         # A queue object collects the shards that were unavailable, and the page reports them at
         # the end. So the whole request must use the same object for each queue.
@@ -313,7 +314,7 @@ class Views:
                 queue_name=name,
                 params=params,
                 permissions=permissions,
-                url=partial(self._page_url, name),
+                url=partial(_build_url, get_path, name),
                 for_queue=for_queue,
                 queue=queue_class(name, fail_fast=True),
             )
@@ -321,13 +322,18 @@ class Views:
         return for_queue(queue)
 
     def _page_url(self, queue: str, page: str, /, **params: str) -> str:
+        return _build_url(self._get_path, queue, page, **params)
+
+    def _get_path(self, page: str) -> str:
         site = self._admin.admin_site.name
         if page == DASHBOARD:
-            url = reverse(f"admin:{get_url_name('changelist')}", current_app=site)
-        else:
-            url = reverse(f"admin:{get_url_name('page')}", args=[page], current_app=site)
-        # Names and ids from corrupt data may contain bytes that aren't UTF-8.
-        return f"{url}?{urlencode({'queue': queue, **params}, errors='surrogateescape')}"
+            return reverse(f"admin:{get_url_name('changelist')}", current_app=site)
+        return reverse(f"admin:{get_url_name('page')}", args=[page], current_app=site)
+
+
+def _build_url(get_path: Callable[[str], str], queue: str, page: str, /, **params: str) -> str:
+    # Names and ids from corrupt data may contain bytes that aren't UTF-8.
+    return f"{get_path(page)}?{urlencode({'queue': queue, **params}, errors='surrogateescape')}"
 
 
 def _get_message_redirect_url(page: str, context: PageContext) -> str | None:

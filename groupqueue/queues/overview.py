@@ -23,8 +23,8 @@ class OverviewMixin(BaseQueue):
         """Get an overview of the queue.
 
         This normally takes one round trip, whose cost doesn't depend on the number of groups. If
-        more than 2,000 groups are paused or halted, it takes another round trip for every further
-        33,000. Use `blocked_groups` to list all paused and halted groups.
+        hundreds of groups are paused or halted, it may take another round trip for every 2,000 of
+        them. Use `blocked_groups` to list all paused and halted groups.
 
         Args:
             limit: Maximum number of groups in each list, up to 200.
@@ -111,8 +111,8 @@ class OverviewMixin(BaseQueue):
     def trend(self, *, minutes: int = 60) -> Trend:
         """Get the queue's recent activity.
 
-        Workers report their counts every few seconds. Reading takes one round trip for every two
-        hours of data.
+        Workers report their counts every few seconds. Reading takes more round trips the more
+        topics and minutes there are.
 
         Args:
             minutes: Number of minutes to read, up to two days.
@@ -130,7 +130,7 @@ class OverviewMixin(BaseQueue):
         return await self.arun(read_trend(self.shards, minutes, self._skipped))
 
     def backlog_by_topic(self) -> tuple[TopicBacklog, ...]:
-        """Estimate the backlog of each topic and task from a sample, in one round trip.
+        """Estimate the backlog of each topic and task from a sample of fixed size.
 
         Returns:
             The estimates, largest first. Rare topics may be missing.

@@ -376,7 +376,7 @@ def test_number_of_redis_calls_is_independent_of_group_count(
 
     page = get_page(viewer, page_url)
 
-    assert calls_made == ["inspect", "trend", "trend", "sample", "trend", "late"]
+    assert calls_made == ["inspect", "trend", "trend", "sample", "sample", "trend", "late"]
     assert page.totals["tiers"]["Due"].text == "100,000"
 
 
@@ -391,7 +391,7 @@ def test_dashboard_reads_only_the_selected_queue(
 
     page = get_page(viewer, page_url, queue="invoices")
 
-    assert calls_made == ["inspect", "trend", "trend", "sample", "trend", "late"]
+    assert calls_made == ["inspect", "trend", "trend", "sample", "sample", "trend", "late"]
     assert page.counters["Messages"] == "1"
     tabs = [
         (attributes["href"], attributes.get("aria-current"))

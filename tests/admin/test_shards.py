@@ -52,7 +52,7 @@ def test_round_trips_and_connections_are_bounded(
             **({"group": GROUPS[1]} if name == "message" else {}),  # Otherwise it is a search.
         )
         # The statistics of topics are all in shard 0.
-        statistics_calls = 1 if name in ("now", "topic") else 0
+        statistics_calls = {"now": 1, "topic": 3}.get(name, 0)
         assert len(calls_made) <= 6 * SHARDS + statistics_calls, name
         assert len(opened) <= 6, name
 

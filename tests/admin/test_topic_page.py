@@ -91,7 +91,7 @@ def incident(helper: QueueHelper) -> None:
 def test_page_and_subcommand_show_only_their_topic(viewer: Client, calls_made: list[str]) -> None:
     calls_made.clear()
     page = get_page(viewer, admin_url("topic"), topic=TOPIC)
-    assert len(calls_made) <= 10
+    assert len(calls_made) <= 12
     day = get_page(viewer, admin_url("topic"), topic=TOPIC, hours="24")
     document, text = run_cli("topic", TOPIC, "--json").document, run_cli("topic", TOPIC).stdout
 

@@ -264,6 +264,7 @@ def test_largest_groups_are_found_beyond_scan_limit(
     helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(group_ranking, "NAMES_PER_CALL", 10)
+    monkeypatch.setattr(group_ranking, "MAX_COMPARED", {"messages": 40})
     for first in range(0, 3000, 1000):
         publish_many(
             [Outgoing("note", 1, group=f"group-{n}") for n in range(first, first + 1000)],

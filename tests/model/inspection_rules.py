@@ -49,7 +49,9 @@ class InspectionRules(BaseRules):
         assert self.transport.perform(call) == expected
 
     def _check_late(self, _name: str, _page_size: int) -> None:
-        _, rows, *_ = self.transport.perform(calls.inspection.late(self.prefix, 0))
+        first = self.transport.perform(calls.inspection.late(self.prefix, 0))
+        call = calls.inspection.late(self.prefix, 0, "groups", groups=first.deferred)
+        rows = first.rows + self.transport.perform(call).rows
         names = [to_text(calls.common.pairs_to_dict(row[0])["group"]) for row in rows]
         assert len(names) == len(set(names))
         assert set(names) >= {key for key, group in self.model.groups.items() if group.lease}

@@ -16,6 +16,7 @@ from django.utils import timezone
 from django.utils.html import strip_tags
 
 from groupqueue import get_queue
+from groupqueue.actions import topic_details
 from groupqueue.core import calls
 from groupqueue.core.generated_groups import CONCURRENCY_PREFIX
 from groupqueue.core.inspection import dead_letter_errors, topic_messages
@@ -146,7 +147,7 @@ def test_failed_runs_show_their_own_errors(
 def test_limited_task_says_why_it_waits_and_lists_the_next_calls(
     jobs: Any, admin_client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(topic_messages, "MAX_LISTED_PER_CALL", 1)  # The scan reads 100 messages.
+    monkeypatch.setattr(topic_details, "MAX_LISTED_PER_CALL", 20)  # The scan reads 100 messages.
     results = [jobs.send.enqueue(number) for number in range(130)]
     reason = "at its concurrency limit of 2"
     assert reason not in get_page(admin_client, admin_url("topic"), topic=SEND).html
@@ -169,7 +170,7 @@ def test_limited_task_says_why_it_waits_and_lists_the_next_calls(
 def test_next_calls_of_a_long_keyed_group_are_listed(
     jobs: Any, admin_client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(topic_messages, "MAX_LISTED_PER_CALL", 1)
+    monkeypatch.setattr(topic_details, "MAX_LISTED_PER_CALL", 20)
     for number in range(110):
         jobs.load.enqueue("acme", number)
 
@@ -183,7 +184,7 @@ def test_next_calls_of_a_long_keyed_group_are_listed(
 def test_running_keys_are_listed_even_if_the_scan_misses_them(
     jobs: Any, admin_client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(topic_messages, "MAX_LISTED_PER_CALL", 1)
+    monkeypatch.setattr(topic_details, "MAX_LISTED_PER_CALL", 20)
     monkeypatch.setattr("groupqueue.admin.pages.topic_detail.MAX_CALLS", 1)  # 20 messages.
     name = "tests.jobs.load"
     running = []

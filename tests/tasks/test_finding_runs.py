@@ -12,9 +12,10 @@ from django.utils.html import escape
 from uuid_utils import uuid7
 
 from groupqueue import Outgoing, get_queue, handler, handlers, publish, publish_many, registry
+from groupqueue.actions import topic_details
 from groupqueue.core import calls
 from groupqueue.core.display_names import to_label
-from groupqueue.core.inspection import history_scan, topic_messages
+from groupqueue.core.inspection import history_scan
 from groupqueue.core.inspection.snapshot import encode_running
 from groupqueue.core.message_history import RawEntry, encode_entry, encode_page
 from groupqueue.tasks import cancel
@@ -139,7 +140,7 @@ def test_topic_page_shows_the_newest_runs_and_admits_that_there_are_more(
 def test_backlog_is_counted_even_if_the_scan_stops_early(
     jobs: Any, monkeypatch: pytest.MonkeyPatch, page_size: int
 ) -> None:
-    monkeypatch.setattr(topic_messages, "MAX_LISTED_PER_CALL", page_size)
+    monkeypatch.setattr(topic_details, "MAX_LISTED_PER_CALL", page_size)
     publish_many(Outgoing("note", 1, group="g") for _ in range(100))
 
     document = run_cli("topic", "note", "--json").document

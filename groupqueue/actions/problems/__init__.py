@@ -45,7 +45,8 @@ def find_problems(
     """Return a queue's problems that aren't silenced, most severe first.
 
     Args:
-        queue: The queue. Given a snapshot, this makes about ten more calls to each shard.
+        queue: The queue. Given a snapshot, this makes about ten more calls to each shard, and up to
+            about 60 if thousands of groups are failing.
         snapshot: The queue's snapshot, or None if Redis couldn't be read.
         outbox: The outbox backlog, or None if the queue has no outbox.
         error: Why Redis couldn't be read.

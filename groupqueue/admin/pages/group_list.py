@@ -13,7 +13,7 @@ from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import HELD, LARGEST, LEASED, PARKED, WAITING, groups_table
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.group_ranking import Order, RankedGroups
-from groupqueue.core.inspection.snapshot_merging import sum_tiers
+from groupqueue.core.inspection.snapshot_merging import read_snapshot, sum_tiers
 
 GROUPS_PER_PAGE = 50
 LISTINGS = {
@@ -76,7 +76,12 @@ def get_blocks(context: PageContext) -> list[Block]:
 
 def _read_page(order: str, context: PageContext) -> RankedGroups:
     if order in ("leased", "parked"):  # These lists have a single page.
-        snapshot = context.queue.snapshot(limit=GROUPS_PER_PAGE)
+        queue = context.queue
+        snapshot = queue.run(
+            read_snapshot(
+                queue.shards, GROUPS_PER_PAGE, queue.skipped, count_halted=False, only=order
+            )
+        )
         total = sum_tiers(snapshot.tiers)[order]
         groups = snapshot.leased if order == "leased" else snapshot.parked
         return RankedGroups(total=total, cursor="", groups=groups, is_complete=True)

@@ -58,6 +58,7 @@ def get_blocks(context: PageContext) -> list[Block]:
             queue,
             name,
             max_calls=MAX_CALLS,
+            max_running=MAX_RUNNING_CALLS,
             max_groups=MAX_GROUPS_FOR_PAGES,
             hide_text=should_redact(context.queue_name, context.permissions),
             make_key=make_key,
@@ -104,7 +105,7 @@ def _summary(details: TopicDetails, context: PageContext) -> list[tuple[str, Cel
         return cell if is_exact else replace(cell, text=f"{cell.text}+")
 
     is_exact = errors.overview.is_complete
-    reported = sum(len(report.calls) for _worker, report in details.reports)
+    reported = sum(report.call_count or 0 for _worker, report in details.reports)
     # The workers' reports lack the calls that have started since their last heartbeats.
     running = max(reported, sum(item.status == "running" for item in details.unfinished.oldest))
     delayed = formatting.count(details.unfinished.delayed)

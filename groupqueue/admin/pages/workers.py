@@ -25,7 +25,9 @@ from groupqueue.core.inspection.running_calls import (
 )
 from groupqueue.core.inspection.running_tasks import WorkerCall, read_running_tasks
 from groupqueue.core.inspection.snapshot import Snapshot, WorkerView
+from groupqueue.core.inspection.snapshot_merging import read_snapshot
 from groupqueue.core.inspection.stored_messages import StoredMessage
+from groupqueue.core.inspection.totals import get_totals
 from groupqueue.core.inspection.worker_status import get_state, is_unresponsive
 
 WORKERS_PER_PAGE = 50
@@ -40,8 +42,10 @@ def get_blocks(context: PageContext) -> list[Block]:
     """Return the workers, their calls and the stacks of long-running calls."""
     queue = context.queue
     worker_id = context.params.get("worker", "")
-    snapshot = queue.snapshot(limit=1)
-    reports = queue.run(read_reports(queue.shards, snapshot, worker_id))
+    snapshot = queue.run(read_snapshot(queue.shards, 1, queue.skipped, only="none"))
+    context.totals.append(get_totals(snapshot))  # For the counts on the tabs.
+    limit = None if worker_id else MAX_CALLS_SHOWN
+    reports = queue.run(read_reports(queue.shards, snapshot, worker_id, limit=limit))
     blocks: list[Block] = [_workers_table(reports, snapshot, context)]
     if worker_id:
         links = [Cell(_("Show all workers"), link=context.url("workers"))]

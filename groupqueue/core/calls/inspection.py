@@ -20,14 +20,14 @@ from groupqueue.core.calls.common import (
 
 MAX_GROUPS_LISTED_PER_CALL = 200
 MAX_WORKERS_LISTED_PER_CALL = 200
-MAX_MINUTES_PER_CALL = 120
-MAX_LABEL_MINUTES = 1500
+MAX_MINUTES_PER_CALL = 1500
 MAX_ERRORS_COUNTED_PER_CALL = 10_000
 MAX_LOOKUP_BYTES = 384 * 1024
 
 LookupSource = Literal["scheduled", "dead", "history"]
 FIRST_CURSORS: Mapping[LookupSource, bytes] = {"scheduled": b"0", "dead": b"+", "history": b"+inf"}
 MessageSource = Literal["halted", "dead", "queued", "scheduled"]
+LatePart = Literal["first", "errors", "failures", "groups"]
 ScanSource = Literal["messages", "groups", "dead"]
 
 
@@ -67,9 +67,11 @@ def inspect(
     limit: int,
     decode: Callable[[Reply], T],
     workers: int = MAX_WORKERS_LISTED_PER_CALL,
+    *,
+    only: str = "",
 ) -> ScriptCall[T]:
-    """Take a snapshot of a shard."""
-    arguments = (validate_limit(limit, MAX_GROUPS_LISTED_PER_CALL), workers)
+    """Take a snapshot of a shard. See lua/inspection/inspect.lua for `only`."""
+    arguments = (validate_limit(limit, MAX_GROUPS_LISTED_PER_CALL), workers, only)
     return ScriptCall("inspect", prefix, arguments, decode, repeatable=True)
 
 
@@ -80,18 +82,18 @@ def trend(
     decode: Callable[[Reply], T],
     *,
     step: int = 1,
-    count_halted: bool = False,
+    halted_cursor: str = "",
     read_topics: bool = True,
     labels: Sequence[str] = (),
 ) -> ScriptCall[T]:
     """Read per-minute statistics.
 
     `last` is the final minute to read, counted from the epoch, or 0 for the current minute.
-    `minutes` is the number of rows, each of which covers `step` minutes. `labels` selects only the
-    handler metrics of those topics or tasks.
+    `minutes` is the number of rows, each of which covers `step` minutes. The reply may lack the
+    older ones. `labels` selects only the handler metrics of those topics or tasks.
     """
-    rows = validate_limit(minutes, MAX_LABEL_MINUTES if labels else MAX_MINUTES_PER_CALL)
-    arguments = (rows, last, step, int(count_halted), int(read_topics), *map(encode_name, labels))
+    rows = validate_limit(minutes, MAX_MINUTES_PER_CALL)
+    arguments = (rows, last, step, halted_cursor, int(read_topics), *map(encode_name, labels))
     return ScriptCall("trend", prefix, arguments, decode, repeatable=True)
 
 
@@ -147,9 +149,30 @@ def leased(prefix: str, groups: Sequence[str]) -> ScriptCall[Any]:
     return ScriptCall("leased", prefix, arguments, list, repeatable=True)
 
 
-def late(prefix: str, age_ms: int) -> ScriptCall[Any]:
-    """Read the state of the groups that are most likely to be late."""
-    return ScriptCall("late", prefix, (age_ms,), list, repeatable=True)
+class LatePage(NamedTuple):
+    """A reply of lua/inspection/late.lua, whose header describes the fields."""
+
+    now_ms: int
+    rows: list[Any]
+    failing: list[Any]
+    tiers: list[Any]
+    expiries: list[bytes]
+    deferred: list[bytes]
+    errors_cursor: bytes
+    failures_cursor: bytes
+
+
+def late(
+    prefix: str,
+    age_ms: int,
+    part: LatePart = "first",
+    *,
+    cursor: bytes = b"0",
+    groups: Sequence[bytes] = (),
+) -> ScriptCall[LatePage]:
+    """Read a part of the groups that are most likely to be late."""
+    arguments = (age_ms, part, cursor, *groups)
+    return ScriptCall("late", prefix, arguments, LatePage._make, repeatable=True)
 
 
 def held(prefix: str, cursor: str, limit: int, decode: Callable[[Reply], T]) -> ScriptCall[T]:
@@ -193,9 +216,9 @@ def lookup(
     return ScriptCall("lookup", prefix, arguments, _decode_lookup, repeatable=True)
 
 
-def sample(prefix: str, size: int) -> ScriptCall[list[Any]]:
-    """Read a weighted sample of the messages in a shard's groups."""
-    return ScriptCall("sample", prefix, (size,), list, repeatable=True)
+def sample(prefix: str, size: int, seed: int = 0) -> ScriptCall[list[Any]]:
+    """Read a weighted sample of the messages in a shard's groups. Each `seed` gives another."""
+    return ScriptCall("sample", prefix, (size, seed), list, repeatable=True)
 
 
 class IdPage(NamedTuple):

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from functools import partial
-from typing import Any, Literal, NamedTuple, get_args
+from typing import Literal, NamedTuple, get_args
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
@@ -16,9 +17,9 @@ from groupqueue.exceptions import InvalidArgument
 
 Order = Literal["messages", "waiting", "held"]
 
-MAX_CALLS = 4
-# A page of this size blocks the server for 10 to 40 ms.
-NAMES_PER_CALL = 10_000
+# Comparing backlogs takes a command for each group. The order "waiting" needs no scan.
+MAX_COMPARED: Mapping[Order, int] = {"messages": 20_000, "held": 40_000, "waiting": 1}
+NAMES_PER_CALL = 800
 MAX_RANKED = 5000
 
 
@@ -42,9 +43,9 @@ class RankedGroups(NamedTuple):
 def rank_groups(
     shards: Shards, order: Order, cursor: str, limit: int, skipped: SkippedShards | None = None
 ) -> Flow[RankedGroups]:
-    """Read a page of ranked groups, using at most five calls per shard.
+    """Read a page of ranked groups.
 
-    At most about 40,000 groups are compared, so the ranking may be incomplete on a larger queue.
+    Only about MAX_COMPARED groups are compared, so the ranking may be incomplete on a larger queue.
     When ranking by backlog, groups with hundreds of messages are always among those compared.
     """
     start = _parse_offset(order, cursor)
@@ -82,9 +83,8 @@ def _rank_shard(prefix: str, order: Order, limit: int, shards: int) -> Flow[_Sha
     """Find a shard's top-ranked groups. The scan limit is divided between the shards."""
     scores: dict[str, int] = {}
     cursor, total = b"0", 0
-    count = min(NAMES_PER_CALL, math.ceil(MAX_CALLS * NAMES_PER_CALL / shards))
-    for _ in range(math.ceil(MAX_CALLS / shards)):
-        page: Any = yield calls.inspection.rank(prefix, order, cursor.decode(), count, limit)
+    for _ in range(math.ceil(MAX_COMPARED[order] / shards / NAMES_PER_CALL)):
+        page = yield calls.inspection.rank(prefix, order, cursor.decode(), NAMES_PER_CALL, limit)
         total, cursor, _, pairs = page
         names = (name.decode(errors="surrogateescape") for name in pairs[::2])
         scores |= zip(names, map(int, pairs[1::2]), strict=True)

@@ -6,10 +6,13 @@ import datetime
 import re
 from collections import defaultdict
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
+from groupqueue.core.calls.common import chunked, pairs_to_dict
+from groupqueue.core.calls.inspection import LatePage, LatePart
 from groupqueue.core.codec import Codec
 from groupqueue.core.display_names import split_label
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
@@ -17,6 +20,11 @@ from groupqueue.core.inspection.snapshot import GroupView, decode_group, decode_
 from groupqueue.core.inspection.stored_messages import decode_message
 from groupqueue.core.messages import from_epoch_ms, split_element
 from groupqueue.core.shard_router import Shards
+
+# With the page sizes in lua/inspection/late.lua, about 20,000 errors and 1,000 failures per shard.
+MAX_ERROR_PAGES, MAX_FAILURE_PAGES = 14, 6
+MAX_DEFERRED_PER_SCAN = 100
+GROUPS_PER_CALL = 25
 
 # The error of a call that timed out, as worker/timeouts.py words it.
 _CALL_TIMEOUT = re.compile(r"HandlerTimeout: '.* timed out after (\d+(?:\.\d+)?) s")
@@ -97,23 +105,54 @@ class LateWork(NamedTuple):
 def read_late_work(
     shards: Shards, codec: Codec, age_seconds: float, skipped: SkippedShards
 ) -> Flow[LateWork]:
-    """Read the groups of lua/inspection/late.lua with one call per shard."""
-    replies = yield from read_shards(
-        shards, lambda prefix: calls.inspection.late(prefix, round(age_seconds * 1000)), skipped
-    )
+    """Read the groups of lua/inspection/late.lua from each shard."""
+    read = partial(_read_shard, age_ms=round(age_seconds * 1000))
+    replies = yield from read_shards(shards, read, skipped)
     work = LateWork(groups=[], failing=[], expiries=[], tier_arrival_rates=defaultdict(float))
-    for now_ms, groups, failing, tiers, expiries in replies.values():
-        messages = [_decode_failing(row) for row in failing]
+    for pages in replies.values():
+        messages = [_decode_failing(row) for page in pages for row in page.failing]
         failures = {message.group: message for message in messages}
-        work.groups.extend(_decode_row(row, now_ms, codec, failures) for row in groups)
         work.failing.extend(messages)
-        work.expiries.extend(_decode_expiries(expiries))
-        for tier, period_ms, arrivals in tiers:
-            work.tier_arrival_rates[tier] += arrivals * 1000 / period_ms
+        for page in pages:
+            work.groups.extend(_decode_row(row, page.now_ms, codec, failures) for row in page.rows)
+            work.expiries.extend(_decode_expiries(page.expiries))
+            for tier, period_ms, arrivals in page.tiers:
+                work.tier_arrival_rates[tier] += arrivals * 1000 / period_ms
     work.expiries.sort(key=lambda expiry: expiry.last_failed_at, reverse=True)
     work.groups.sort(key=lambda group: -group.head_age_seconds)
     work.failing.sort(key=lambda message: -message.seconds)
     return work
+
+
+def _read_shard(prefix: str, age_ms: int) -> Flow[list[LatePage]]:
+    """Read a shard in short calls. One is enough unless it has many old or failing groups."""
+    first: LatePage = yield calls.inspection.late(prefix, age_ms)
+    pages = [first]
+    deferred = list(first.deferred)
+    for scan in (
+        _continue_scan(prefix, age_ms, "errors", first.errors_cursor, MAX_ERROR_PAGES),
+        _continue_scan(prefix, age_ms, "failures", first.failures_cursor, MAX_FAILURE_PAGES),
+    ):
+        scanned = yield from scan
+        pages += scanned
+        deferred += [name for page in scanned for name in page.deferred][:MAX_DEFERRED_PER_SCAN]
+    described = {pairs_to_dict(fields)["group"] for fields, *_rest in first.rows}
+    names = [name for name in dict.fromkeys(deferred) if name not in described]
+    for chunk in chunked(names, GROUPS_PER_CALL):
+        page = yield calls.inspection.late(prefix, age_ms, "groups", groups=chunk)
+        pages.append(page)
+    return pages
+
+
+def _continue_scan(
+    prefix: str, age_ms: int, part: LatePart, cursor: bytes, max_pages: int
+) -> Flow[list[LatePage]]:
+    pages: list[LatePage] = []
+    while cursor != b"0" and len(pages) < max_pages:
+        page: LatePage = yield calls.inspection.late(prefix, age_ms, part, cursor=cursor)
+        pages.append(page)
+        cursor = page.errors_cursor if part == "errors" else page.failures_cursor
+    return pages
 
 
 def _decode_expiries(entries: list[bytes]) -> list[Expiry]:

@@ -5,16 +5,20 @@ A report is stored apart from the worker's status, so that snapshots stay small.
 
 from __future__ import annotations
 
+import heapq
 import json
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
-from functools import partial
-from typing import Any
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from functools import cache, partial
+from operator import itemgetter
+from typing import Any, NamedTuple
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.display_names import split_label, to_label
 from groupqueue.core.inspection.snapshot import Snapshot, WorkerView, decode_int
+from groupqueue.core.inspection.worker_status import is_unresponsive
 from groupqueue.core.shard_router import Shards
 from groupqueue.core.text_formatting import printable
 
@@ -28,6 +32,9 @@ STACK_AFTER_SECONDS = 60.0
 """How long a call runs before its stack is reported."""
 MAX_RUNNING_IN_STATUS = 10
 """The number of messages in the `running` field of a worker's status."""
+
+_LABEL, _SECONDS = 0, 4  # Positions in a report's row.
+_MALFORMED = (ArithmeticError, LookupError, RecursionError, TypeError, ValueError)
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +111,17 @@ class CallReport:
         return self.call_count == len(self.calls) and not is_cut
 
 
+class _RawReport(NamedTuple):
+    """A report as parsed from JSON. Decoding its rows costs much more."""
+
+    call_count: int | None
+    rows: Sequence[Any] = ()
+    seconds: Sequence[float] = ()
+    """How long the call of each row had been running."""
+    stacks: Sequence[Any] = ()
+    is_final: bool = False
+
+
 def encode_report(running: Iterable[RunningCall], *, is_final: bool = False) -> str:
     """Encode calls until the report is full. Calls with the same stack share one copy."""
     rows: list[list[Any]] = []
@@ -127,25 +145,62 @@ def encode_report(running: Iterable[RunningCall], *, is_final: bool = False) -> 
 
 
 def read_reports(
-    shards: Shards, snapshot: Snapshot, worker_id: str = ""
+    shards: Shards,
+    snapshot: Snapshot,
+    worker_id: str = "",
+    *,
+    name: str = "",
+    limit: int | None = None,
 ) -> Flow[list[tuple[WorkerView, CallReport]]]:
     """Return the workers of a snapshot with their reports, lost workers last.
 
-    Pass `worker_id` to read only that worker. Otherwise, the reports of a busy queue may not all
-    fit in the reply, and the workers with the longest-running calls take precedence.
+    Args:
+        shards: The queue's shards.
+        snapshot: The queue's snapshot.
+        worker_id: Only read this worker. Otherwise, the reports of a busy queue may not all fit in
+            the reply, and the workers with the longest-running calls take precedence.
+        name: Only list and count the calls of this topic or task.
+        limit: Only list this many of the longest-running calls of the responsive workers, and the
+            first few calls of each other worker. The rest are still counted.
     """
-    reports: dict[str, CallReport] = {}
     live, lost = (
         [worker for worker in workers if worker_id in ("", worker.id)]
         for workers in (snapshot.workers, snapshot.lost_workers)
     )
+    if not snapshot.has_worker_registry:
+        return [(worker, _from_status(worker, name)) for worker in (*live, *lost)]
+    raw: dict[str, _RawReport] = {}
     by_age = sorted(live, key=lambda w: w.running[0].since if w.running else snapshot.taken_at)
-    for workers in filter(None, (by_age, lost)) if snapshot.has_worker_registry else ():
+    for workers in filter(None, (by_age, lost)):
         ids = [worker.id for worker in workers]
         read = partial(calls.inspection.running, worker_ids=ids, max_bytes=MAX_BYTES_READ)
         rows = yield from shards.at(0, read)
-        reports |= {name: _decode_report(*row) for name, row in zip(ids, rows, strict=True)}
-    return [(worker, reports.get(worker.id) or _from_status(worker)) for worker in (*live, *lost)]
+        raw |= {key: _parse_report(*row, name=name) for key, row in zip(ids, rows, strict=True)}
+    if limit is not None:
+        responsive = [worker.id for worker in live if not is_unresponsive(worker)]
+        raw = _keep_longest_calls(raw, responsive, limit)
+    return [(worker, _decode_report(raw[worker.id])) for worker in (*live, *lost)]
+
+
+def _keep_longest_calls(
+    reports: dict[str, _RawReport], responsive: Sequence[str], limit: int
+) -> dict[str, _RawReport]:
+    """Cut the reports to the rows that `read_reports()` should list."""
+    running = (
+        (seconds, key, index)
+        for key in responsive
+        for index, seconds in enumerate(reports[key].seconds)
+    )
+    longest = defaultdict(list)
+    for _seconds, key, index in heapq.nlargest(limit, running, key=itemgetter(0)):
+        longest[key].append(reports[key].rows[index])
+    cut = {}
+    for key, report in reports.items():
+        # Without a `call_count`, the rows are the only count, and there are few of them.
+        is_ranked = key in responsive and report.call_count is not None
+        rows = longest[key] if is_ranked else report.rows[:MAX_RUNNING_IN_STATUS]
+        cut[key] = report._replace(rows=rows)
+    return cut
 
 
 def _limit_groups(groups: Sequence[str]) -> Sequence[str]:
@@ -163,25 +218,42 @@ def _encode_stack(stack: Sequence[StackFrame]) -> list[tuple[str, int, str]]:
 _to_json = json.JSONEncoder(separators=(",", ":")).encode
 
 
-def _decode_report(count: bytes, encoded: bytes) -> CallReport:
-    """Decode a row of the `running` script. Malformed data is ignored."""
-    report = CallReport(call_count=decode_int(count) if count else None)
+def _parse_report(count: bytes, encoded: bytes, *, name: str) -> _RawReport:
+    """Parse a row of the `running` script. Malformed data is ignored."""
+    call_count = decode_int(count) if count else None
     try:
         data = json.loads(encoded)
-        if not count:  # The `running` field of the worker's status, which lists messages.
-            rows = ([label, [group], 1, None, seconds, None, 0] for label, group, seconds in data)
-            return replace(report, calls=tuple(_decode_call(row, []) for row in rows))
-        stacks = [
-            tuple(StackFrame(_text(file), int(line), _text(name)) for file, line, name in stack)
-            for stack in data["stacks"]
-        ]
-        running = tuple(_decode_call(row, stacks) for row in data["calls"])
-        return replace(report, calls=running, is_final=bool(data["final"]))
-    except (ArithmeticError, LookupError, RecursionError, TypeError, ValueError):
-        return report
+        if count:
+            rows, stacks, is_final = data["calls"], data["stacks"], bool(data["final"])
+        else:  # The `running` field of the worker's status, which lists messages.
+            rows = [[label, [group], 1, None, seconds, None, 0] for label, group, seconds in data]
+            stacks, is_final = [], False
+        if name:
+            rows = [row for row in rows if name in split_label(str(row[_LABEL]))]
+        seconds = [float(row[_SECONDS]) for row in rows]
+    except _MALFORMED:
+        return _RawReport(0 if name else call_count)
+    return _RawReport(len(rows) if name else call_count, rows, seconds, stacks, is_final)
 
 
-def _decode_call(row: Sequence[Any], stacks: Sequence[tuple[StackFrame, ...]]) -> RunningCall:
+def _decode_report(raw: _RawReport) -> CallReport:
+    """Decode a report's rows and the stacks that they use. Malformed data is ignored."""
+
+    @cache
+    def get_stack(index: int) -> tuple[StackFrame, ...]:
+        frames = raw.stacks[index]
+        return tuple(StackFrame(_text(file), int(line), _text(name)) for file, line, name in frames)
+
+    try:
+        running = tuple(_decode_call(row, get_stack) for row in raw.rows)
+    except _MALFORMED:
+        return CallReport(call_count=raw.call_count)
+    return CallReport(calls=running, call_count=raw.call_count, is_final=raw.is_final)
+
+
+def _decode_call(
+    row: Sequence[Any], get_stack: Callable[[int], tuple[StackFrame, ...]]
+) -> RunningCall:
     label, groups, group_count, messages, seconds, stack, omitted, *extra = row
     done, total, *_ = (n if type(n) in (int, float) else None for n in (*extra, None, None))
     topic, name = split_label(_text(label))
@@ -192,27 +264,27 @@ def _decode_call(row: Sequence[Any], stacks: Sequence[tuple[StackFrame, ...]]) -
         group_count=int(group_count),
         messages=None if messages is None else int(messages),
         seconds=round(seconds * 1000) / 1000,  # Rejects NaN and infinity.
-        stack=() if stack is None else stacks[stack],
+        stack=() if stack is None else get_stack(stack),
         omitted_frames=0 if stack is None else int(omitted),
         done=done,
         total=total,
     )
 
 
-def _from_status(worker: WorkerView) -> CallReport:
+def _from_status(worker: WorkerView, name: str) -> CallReport:
     """Return what the other shards know about a worker while shard 0 is unavailable."""
-    return CallReport(
-        calls=tuple(
-            RunningCall(
-                topic=delivery.topic,
-                name=delivery.name,
-                groups=(delivery.group,),
-                group_count=1,
-                seconds=(worker.seen_at - delivery.since).total_seconds(),
-            )
-            for delivery in worker.running
+    running = tuple(
+        RunningCall(
+            topic=delivery.topic,
+            name=delivery.name,
+            groups=(delivery.group,),
+            group_count=1,
+            seconds=(worker.seen_at - delivery.since).total_seconds(),
         )
+        for delivery in worker.running
+        if name in ("", delivery.topic, delivery.name)
     )
+    return CallReport(calls=running, call_count=len(running) if name else None)
 
 
 def _text(value: object) -> str:

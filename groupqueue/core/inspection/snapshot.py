@@ -293,12 +293,15 @@ def take_snapshot(
     workers: int = calls.inspection.MAX_WORKERS_LISTED_PER_CALL,
     *,
     count_halted: bool = True,
+    only: str = "",
 ) -> Flow[Snapshot]:
     """Take a shard's snapshot.
 
     If thousands of groups are paused or halted, counting the halted ones takes extra calls.
+    If `only` names a list of groups, such as "leased", the other lists are left empty. With
+    "none", all are, and leases aren't counted, which is the costliest part on a busy queue.
     """
-    reply = yield calls.inspection.inspect(prefix, limit, list, workers)
+    reply = yield calls.inspection.inspect(prefix, limit, list, workers, only=only)
     snapshot: Snapshot = snapshot_decoder(limit)(reply)
     halted, cursor = snapshot.halted, pairs_to_dict(reply)["held_cursor"].decode()
     while count_halted and cursor != "0":
@@ -372,7 +375,7 @@ def decode_held_groups(reply: list[Any]) -> HeldGroups:
 
 
 MAX_LEASES_COUNTED = 2000
-HELD_COUNTED_PER_CALL = 33_000  # Each thousand blocks the server for about 1 ms.
+HELD_COUNTED_PER_CALL = 2000
 # A smaller gap is a routine clock adjustment. A larger one means that the token is corrupt, which
 # the audit reports.
 MIN_CLOCK_ROLLBACK_SECONDS, MAX_CLOCK_ROLLBACK_SECONDS = 5, 3660 * 86_400

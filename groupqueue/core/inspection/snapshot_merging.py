@@ -26,7 +26,12 @@ MAX_UNHANDLED_TOPICS = 100
 
 
 def read_snapshot(
-    shards: Shards, limit: int, skipped: SkippedShards | None, *, count_halted: bool = True
+    shards: Shards,
+    limit: int,
+    skipped: SkippedShards | None,
+    *,
+    count_halted: bool = True,
+    only: str = "",
 ) -> Flow[Snapshot]:
     """Merge the snapshots of all shards.
 
@@ -36,7 +41,9 @@ def read_snapshot(
 
     def read_shard(prefix: str) -> Flow[Snapshot]:
         remaining = MAX_WORKERS_LISTED_PER_CALL - len(workers)
-        snapshot = yield from take_snapshot(prefix, limit, remaining, count_halted=count_halted)
+        snapshot = yield from take_snapshot(
+            prefix, limit, remaining, count_halted=count_halted, only=only
+        )
         workers.update(worker.id for worker in snapshot.workers)
         return replace(snapshot, shard=shards.number(prefix))
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from dataclasses import dataclass
+from typing import Any
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
@@ -13,6 +15,7 @@ from groupqueue.core.inspection.stored_messages import decode_message
 from groupqueue.core.shard_router import Shards
 
 SAMPLE_SIZE, MIN_SHARD_SAMPLE_SIZE = 500, 20
+MAX_SAMPLED_PER_CALL = 250
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,15 +36,21 @@ class TopicBacklog:
 def estimate_backlog(
     shards: Shards, codec: Codec, skipped: SkippedShards | None
 ) -> Flow[tuple[TopicBacklog, ...]]:
-    """Sample each shard in one call and return the estimates, largest first."""
+    """Sample each shard and return the estimates, largest first."""
     size = max(MIN_SHARD_SAMPLE_SIZE, SAMPLE_SIZE // shards.layout.in_use)
-    replies = yield from read_shards(
-        shards, lambda prefix: calls.inspection.sample(prefix, size), skipped
-    )
+    sample_count = math.ceil(size / MAX_SAMPLED_PER_CALL)
+
+    def sample(prefix: str) -> Flow[list[Any]]:
+        parts = []
+        for seed in range(sample_count):
+            parts += yield calls.inspection.sample(prefix, size // sample_count, seed)
+        return parts
+
+    replies = yield from read_shards(shards, sample, skipped)
     totals: defaultdict[tuple[str, str], float] = defaultdict(float)
     for reply in replies.values():
         for messages, rows in reply:
-            total_weight = sum(rows[::2])
+            total_weight = sum(rows[::2]) * sample_count  # Each sample represents all messages.
             for weight, element in zip(rows[::2], rows[1::2], strict=True):
                 message = decode_message(element, codec)
                 totals[message.topic, message.name] += messages * weight / total_weight

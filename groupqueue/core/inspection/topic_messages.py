@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Sequence
 from functools import partial
@@ -9,7 +10,6 @@ from typing import NamedTuple
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
-from groupqueue.core.calls.common import MAX_LISTED_PER_CALL
 from groupqueue.core.calls.inspection import MessageSource, ScanPosition
 from groupqueue.core.codec import Codec
 from groupqueue.core.inspection.message_status import read_activity
@@ -20,6 +20,7 @@ from groupqueue.core.messages import get_group_name
 from groupqueue.core.shard_router import Shards
 
 MAX_ROWS = 20
+MESSAGES_PER_CALL = 250
 FRONT_SIZE = 50
 MAX_KNOWN_GROUPS = 5
 
@@ -56,17 +57,23 @@ def read_unfinished(
     shards: Shards,
     name: str,
     codec: Codec,
-    max_calls: int,
+    max_scanned: int,
     skipped: SkippedShards,
     *,
     has_halted: bool,
+    queue_messages: int = 0,
     known_groups: Sequence[str] = (),
 ) -> Flow[Unfinished]:
     """Count the unfinished messages of a topic or task, and list the oldest that are found.
 
-    `known_groups` are likely to hold its messages, and are read if the scan is incomplete.
+    About `max_scanned` messages are read from each source. If `queue_messages`, the backlog of all
+    topics, is too large to count like that, only enough are read to fill the list. `known_groups`
+    are likely to hold the topic's messages, and are read if the scan is incomplete.
     """
     found: dict[str, WaitingMessage] = {}  # Pages may overlap.
+    max_calls = math.ceil(max_scanned / shards.layout.in_use / MESSAGES_PER_CALL)
+    page_size = math.ceil(max_scanned / shards.layout.in_use / max_calls)
+    can_count_backlog = queue_messages <= 2 * max_scanned  # The sources "queued" and "halted".
 
     def add(source: MessageSource, group: str, message: StoredMessage) -> None:
         if name in (message.topic, message.name):
@@ -78,14 +85,18 @@ def read_unfinished(
             add("queued", group, message)
 
     def scan(prefix: str, source: MessageSource) -> Flow[bool]:
-        position, size = ScanPosition(), max(MAX_ROWS, MAX_LISTED_PER_CALL // shards.layout.in_use)
+        position = ScanPosition()
+        found_before = len(found)
+        is_counting = source == "scheduled" or can_count_backlog
         for _ in range(max_calls):
-            page = yield calls.inspection.scan_messages(prefix, source, size, position)
+            page = yield calls.inspection.scan_messages(prefix, source, page_size, position)
             for key, element, _entry in page.rows:
                 add(source, get_group_name(key), decode_message(element, codec))
             if not page.position:
                 return True
             position = page.position
+            if not is_counting and len(found) - found_before >= MAX_ROWS:
+                break
         if source == "queued":
             # Groups are scanned from the back, so the last one's next messages are still unread.
             unread = {get_group_name(position.name)} if position.unread else set()

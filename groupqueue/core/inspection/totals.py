@@ -38,7 +38,9 @@ def get_totals(snapshot: Snapshot) -> Totals:
 def read_totals(shards: Shards, skipped: SkippedShards) -> Flow[Totals]:
     """Return the totals of the available shards."""
     replies = yield from read_shards(
-        shards, lambda prefix: calls.inspection.inspect(prefix, 1, pairs_to_dict, 0), skipped
+        shards,
+        lambda prefix: calls.inspection.inspect(prefix, 1, pairs_to_dict, 0, only="none"),
+        skipped,
     )
     fields = list(replies.values())
     return Totals(

@@ -6,6 +6,7 @@ import datetime
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple
 
 from groupqueue.core import calls
@@ -23,6 +24,8 @@ RETENTION_MINUTES = 48 * 60
 MINUTE_SECONDS = 60
 # Use the current and previous minute only. A longer window would lag behind changes in the backlog.
 DRAIN_MINUTES = 2
+# Each page of lua/inspection/trend.lua has about 500 paused or halted groups.
+MAX_HALTED_PAGES = 20
 INFLOW_COUNTERS = ("published", "redriven")
 OUTFLOW_COUNTERS = ("acked", "declined", "dead", "expired", "purged", "cancelled")
 
@@ -102,42 +105,81 @@ class TopicLoad(NamedTuple):
     period_seconds: float
 
 
-class _TrendPage(NamedTuple):
-    """A decoded `trend` reply."""
+class TrendReply(NamedTuple):
+    """A reply of lua/inspection/trend.lua, whose header describes the fields."""
 
     now_ms: int
     messages: int
-    minutes: Sequence[tuple[int, Mapping[str, int], Mapping[str, TopicStats]]]
-    """Rows of (minutes since the epoch, counters, statistics by topic)."""
+    rows: list[Any]
     scheduled: int
     halted_messages: int
+    halted_cursor: bytes
+
+
+class _Row(NamedTuple):
+    minute: int
+    """Counted from the epoch."""
+    counters: Mapping[str, int]
+    topics: Mapping[str, TopicStats]
 
 
 def read_trend(shards: Shards, minutes: int, skipped: SkippedShards | None = None) -> Flow[Trend]:
-    """Read recent activity, using one call per shard for every two hours of data."""
+    """Read recent activity."""
     validate_integer("minutes", minutes, 1, RETENTION_MINUTES)
-    last = 0  # Clocks may differ, so the first shard determines the current minute.
+    replies = yield from _read_all_shards(shards, minutes, skipped, count_halted=True)
+    trend = _build_trend(list(replies.values()))
+    has_uncounted_groups = any(reply.halted_cursor != b"0" for reply in replies.values())
+    # Counting is costly, and only affects the time to drain a backlog that is shrinking.
+    if not (has_uncounted_groups and trend.drained_in_seconds):
+        return trend
 
-    def read(prefix: str) -> Flow[_TrendPage]:
-        nonlocal last
-        page = yield from _read_minutes(prefix, minutes, last)
-        last = page.minutes[-1][0]
-        return page
+    def finish_count(prefix: str) -> Flow[None]:
+        shard = shards.number(prefix)
+        if shard in replies:  # Resharding may have added it since.
+            replies[shard] = yield from _count_remaining_halted(prefix, replies[shard])
 
-    pages = yield from read_shards(shards, read, skipped)
-    return _build_trend(list(pages.values()))
+    yield from read_shards(shards, finish_count, skipped)
+    return _build_trend(list(replies.values()))
+
+
+def read_rows(
+    prefix: str,
+    count: int,
+    last: int = 0,
+    *,
+    step: int = 1,
+    count_halted: bool = False,
+    read_topics: bool = True,
+    labels: Sequence[str] = (),
+) -> Flow[TrendReply]:
+    """Call the `trend` script until it has returned `count` rows, and join the replies."""
+    max_rows = calls.inspection.MAX_MINUTES_PER_CALL
+    read = partial(
+        calls.inspection.trend,
+        prefix,
+        decode=TrendReply._make,
+        step=step,
+        read_topics=read_topics,
+        labels=labels,
+    )
+    halted_cursor = "0" if count_halted else ""
+    reply: TrendReply = yield read(min(count, max_rows), last, halted_cursor=halted_cursor)
+    last = last or reply.now_ms // (MINUTE_SECONDS * 1000)
+    rows = reply.rows
+    while len(rows) < count:
+        older = yield read(min(count - len(rows), max_rows), last - len(rows) * step)
+        rows = older.rows + rows
+    return reply._replace(rows=rows)
 
 
 def read_topic_loads(shards: Shards, minutes: int) -> Flow[list[TopicLoad]]:
-    """Read the statistics of each topic or task with one call. Workers report them to shard 0."""
-    page = yield from shards.at(
-        0, lambda prefix: calls.inspection.trend(prefix, minutes, 0, _decode_page)
-    )
+    """Read the statistics of each topic or task. Workers report them to shard 0."""
+    reply = yield from shards.at(0, partial(read_rows, count=minutes))
     stats_by_label: defaultdict[str, TopicStats] = defaultdict(TopicStats)
-    for _minute, _counters, topics in page.minutes:
+    for _minute, _counters, topics in map(_decode_row, reply.rows):
         for label in topics.keys() - {"", *TASK_TOPICS}:  # These combine many topics or tasks.
             stats_by_label[label].update(topics[label])
-    period_seconds = (minutes - 1) * MINUTE_SECONDS + page.now_ms / 1000 % MINUTE_SECONDS
+    period_seconds = (minutes - 1) * MINUTE_SECONDS + reply.now_ms / 1000 % MINUTE_SECONDS
     loads = []
     for label, stats in sorted(stats_by_label.items()):
         topic, name = split_label(label)
@@ -151,61 +193,64 @@ def read_topic_loads(shards: Shards, minutes: int) -> Flow[list[TopicLoad]]:
 def read_counts(
     shards: Shards, rows: int, step_minutes: int, skipped: SkippedShards | None = None
 ) -> Flow[tuple[Minute, ...]]:
-    """Read the counts for the last `rows` intervals, with one call per shard.
+    """Read the counts for the last `rows` intervals.
 
     This is much cheaper than `read_trend`, which also reads every topic and halted group.
     """
-    last = 0
-
-    def read(prefix: str) -> Flow[_TrendPage]:
-        nonlocal last
-        page: _TrendPage = yield calls.inspection.trend(
-            prefix, rows, last, _decode_page, step=step_minutes, read_topics=False
-        )
-        last = page.minutes[-1][0]
-        return page
-
-    pages = yield from read_shards(shards, read, skipped)
-    return _build_trend(list(pages.values())).minutes
+    replies = yield from _read_all_shards(
+        shards, rows, skipped, step=step_minutes, read_topics=False
+    )
+    return _build_trend(list(replies.values())).minutes
 
 
 def count_expired(shards: Shards, minutes: int, skipped: SkippedShards | None = None) -> Flow[int]:
-    """Count the messages that have expired in the last minutes, with one call per shard."""
-    pages = yield from read_shards(
-        shards,
-        lambda prefix: calls.inspection.trend(prefix, minutes, 0, _decode_page, read_topics=False),
-        skipped,
-    )
-    rows = (row for page in pages.values() for row in page.minutes)
-    return sum(counters.get("expired", 0) for _minute, counters, _topics in rows)
+    """Count the messages that have expired in the last minutes."""
+    replies = yield from _read_all_shards(shards, minutes, skipped, read_topics=False)
+    rows = (_decode_row(row) for reply in replies.values() for row in reply.rows)
+    return sum(row.counters.get("expired", 0) for row in rows)
 
 
 def read_topic_minutes(prefix: str, name: str, minutes: int) -> Flow[dict[int, str]]:
     """Read a topic's or task's encoded statistics from shard 0, by minute since the epoch."""
     labels = list(dict.fromkeys(to_label(topic, name) for topic in (name, *TASK_TOPICS)))
-    now_ms, _, rows, *_rest = yield calls.inspection.trend(prefix, minutes, 0, list, labels=labels)
-    first = now_ms // (MINUTE_SECONDS * 1000) - minutes + 1
-    return dict(enumerate(map(decode_text, rows), first))
+    reply = yield from read_rows(prefix, minutes, labels=labels)
+    first = reply.now_ms // (MINUTE_SECONDS * 1000) - minutes + 1
+    return dict(enumerate(map(decode_text, reply.rows), first))
 
 
-def _read_minutes(prefix: str, minutes: int, last: int) -> Flow[_TrendPage]:
-    page_size = calls.inspection.MAX_MINUTES_PER_CALL
-    first: _TrendPage = yield calls.inspection.trend(
-        prefix, min(minutes, page_size), last, _decode_page, count_halted=True
-    )
-    rows = list(first.minutes)
-    while (remaining := minutes - len(rows)) > 0:
-        page: _TrendPage = yield calls.inspection.trend(
-            prefix, min(remaining, page_size), rows[0][0] - 1, _decode_page
+def _read_all_shards(
+    shards: Shards, count: int, skipped: SkippedShards | None, **options: Any
+) -> Flow[dict[int, TrendReply]]:
+    """Read the same minutes from each shard. `options` are those of `read_rows()`."""
+    last = 0  # Clocks may differ, so the first shard determines the current minute.
+
+    def read(prefix: str) -> Flow[TrendReply]:
+        nonlocal last
+        reply = yield from read_rows(prefix, count, last, **options)
+        last = last or reply.now_ms // (MINUTE_SECONDS * 1000)
+        return reply
+
+    return (yield from read_shards(shards, read, skipped))
+
+
+def _count_remaining_halted(prefix: str, reply: TrendReply) -> Flow[TrendReply]:
+    """Return a reply whose `halted_messages` include those after its cursor."""
+    messages, cursor = reply.halted_messages, reply.halted_cursor
+    for _ in range(MAX_HALTED_PAGES - 1):
+        if cursor == b"0":
+            break
+        page: TrendReply = yield calls.inspection.trend(
+            prefix, 1, 0, TrendReply._make, halted_cursor=cursor.decode(), read_topics=False
         )
-        rows[:0] = page.minutes
-    return first._replace(minutes=rows)
+        messages += page.halted_messages
+        cursor = page.halted_cursor
+    return reply._replace(halted_messages=messages, halted_cursor=cursor)
 
 
-def _build_trend(pages: Sequence[_TrendPage]) -> Trend:
+def _build_trend(pages: Sequence[TrendReply]) -> Trend:
     counters_by_minute: defaultdict[int, Counter[str]] = defaultdict(Counter)
     stats: defaultdict[str, TopicStats] = defaultdict(TopicStats)
-    for number, counters, topics in (minute for page in pages for minute in page.minutes):
+    for number, counters, topics in (_decode_row(row) for page in pages for row in page.rows):
         counters_by_minute[number].update(counters)
         for label, minute_stats in topics.items():
             for key in {label, split_label(label)[0]}:
@@ -225,17 +270,14 @@ def _build_trend(pages: Sequence[_TrendPage]) -> Trend:
     )
 
 
-def _decode_page(reply: Any) -> _TrendPage:
-    now_ms, messages, rows, scheduled, halted_messages = reply
-    minutes = []
-    for minute, counters, topics in rows:
-        numbers = {name: decode_int(number) for name, number in pairs_to_dict(counters).items()}
-        stats = {
-            topic: decode_stats(decode_text(encoded))
-            for topic, encoded in pairs_to_dict(topics).items()
-        }
-        minutes.append((minute, numbers, stats))
-    return _TrendPage(now_ms, messages, minutes, scheduled, halted_messages)
+def _decode_row(row: Sequence[Any]) -> _Row:
+    minute, counters, topics = row
+    numbers = {name: decode_int(number) for name, number in pairs_to_dict(counters).items()}
+    stats = {
+        topic: decode_stats(decode_text(encoded))
+        for topic, encoded in pairs_to_dict(topics).items()
+    }
+    return _Row(minute, numbers, stats)
 
 
 def _build_minutes(

@@ -3,6 +3,8 @@
 -- KEYS[1] prefix   routing key of the shard
 -- ARGV[1] limit    integer  groups shown per list, 1..200
 -- ARGV[2] workers  integer  workers to list, 0..200, oldest heartbeat first
+-- ARGV[3] only     string   the one list of groups to fill, or "" for all four; with "none", leases aren't
+--                           counted either
 -- Reply {name, value, …} with:
 --   now_ms           the server time
 --   tiers            for each: tier, groups, due, leased, held (and not leased), messages, wait_ms
@@ -31,8 +33,9 @@
 --   data_lost_ms     when a loss of data was last detected, if within a day, or 0
 --   replayed         see count_replayed in durable/_kept.lua
 --   eviction         see read_eviction in eviction/_memory.lua
--- Invariants: read-only. To bound the cost, a call scans at most 2,000 leases, 2,000 paused or halted groups,
--- 10,000 groups without a handler, and 100 groups per tier published with arrival "front".
+-- Invariants: read-only. To bound the cost, a call scans at most 2,000 leases, 2,000 paused or halted groups
+-- (fewer with many workers or leases), 10,000 groups without a handler, and 100 groups per tier published with
+-- arrival "front".
 --
 -- A group's score in its tier's ready set says when it can be claimed. The score is in the past for a waiting group, in
 -- the future for a leased or parked group, and infinite for a held group.
@@ -55,83 +58,115 @@
 --@include read_flagged_field
 local MAX_SCANNED = 2000
 local MAX_IN_FRONT = 100
+-- A worker or a lease costs about as much as this many held groups. The caller can continue the scan of those.
+local HELD_PER_WORKER = 10
+local HELD_PER_LEASE = 3
 
 local limit = tonumber(ARGV[1])
 local max_workers = ARGV[2]
+local only = ARGV[3]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused",
   "backlog", "stats", "workers", "dead", "scheduled", "unhandled",
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
 local now = string.format("%.3f", shard.now)
 
+-- Return how many groups a list may have.
+local function get_limit(list)
+  return (only == "" or only == list) and limit or 0
+end
+
+-- Add the active leases among some groups to the result of scan_leases. There may be thousands, so read them in bulk.
+local function add_leases(leases, groups)
+  local lock_keys = {}
+  for index = 1, #groups do lock_keys[index] = prefix .. ":lock:" .. groups[index] end
+  local tokens = redis.call("MGET", unpack(lock_keys))
+  local tiers = redis.call("HMGET", prefix .. ":prio", unpack(groups))
+  local pauses = shard.size.paused > 0 and redis.call("HMGET", prefix .. ":paused", unpack(groups)) or {}
+  for index = 1, #groups do
+    local group = groups[index]
+    -- An expired lease is still in `holders`. Unlike MGET, `read` reports a key of the wrong type.
+    local token = tokens[index] or read("GET", lock_keys[index])
+    if token then
+      local tier = get_tier(shard, group, tiers[index])
+      leases.token_by_group[group] = tonumber(token) or 0
+      leases.count_by_tier[tier] = (leases.count_by_tier[tier] or 0) + 1
+      if pauses[index] and redis.call("ZSCORE", prefix .. ":ready:" .. tier, group) == "inf" then
+        leases.held_by_tier[tier] = (leases.held_by_tier[tier] or 0) + 1
+      end
+    end
+  end
+end
+
 -- Scan `holders` for active leases.
 local function scan_leases()
   local leases = {
-    list = {}, -- {group, token, tier, due} for each lease.
-    has_group = {},
+    token_by_group = {},
     count_by_tier = {},
     held_by_tier = {}, -- The number of leased groups that are also paused.
     scanned = 0,
   }
+  if only == "none" then return leases end
   local cursor = "0"
   repeat
     local holders
     cursor, holders = unpack(redis.call("HSCAN", prefix .. ":holders", cursor, "COUNT", "500"))
-    for index = 1, #holders, 2 do
-      local group = holders[index]
-      local token = read("GET", prefix .. ":lock:" .. group)
-      if token then -- An expired lease is still in `holders`.
-        local tier = get_tier(shard, group)
-        local due = redis.call("ZSCORE", prefix .. ":ready:" .. tier, group) or ""
-        leases.list[#leases.list + 1] = { group = group, token = tonumber(token) or 0, tier = tier, due = due }
-        leases.has_group[group] = true
-        leases.count_by_tier[tier] = (leases.count_by_tier[tier] or 0) + 1
-        if due == "inf" then leases.held_by_tier[tier] = (leases.held_by_tier[tier] or 0) + 1 end
-      end
-    end
-    leases.scanned = leases.scanned + #holders / 2
+    local groups = {}
+    for index = 1, #holders, 2 do groups[#groups + 1] = holders[index] end
+    if #groups > 0 then add_leases(leases, groups) end
+    leases.scanned = leases.scanned + #groups
   until cursor == "0" or leases.scanned >= MAX_SCANNED
   return leases
 end
 
 -- Describe the groups with the longest-running leases, which have the lowest tokens.
 local function describe_oldest_leases(leases)
-  table.sort(leases.list, function(a, b) return a.token < b.token end)
-  local rows = {}
-  for index = 1, math.min(limit, #leases.list) do
-    local lease = leases.list[index]
-    rows[index] = flatten(describe_group(shard, lease.group, lease.tier, lease.due))
+  local count = get_limit("leased")
+  local tokens = leases.token_by_group
+  local oldest = {} -- Kept in order. Few groups get in, so this is much faster than sorting them all.
+  for group, token in pairs(tokens) do
+    local position = #oldest + 1
+    while position > 1 and token < tokens[oldest[position - 1]] do position = position - 1 end
+    if position <= count then
+      table.insert(oldest, position, group)
+      oldest[count + 1] = nil
+    end
   end
+  local rows = {}
+  for index, group in ipairs(oldest) do rows[index] = flatten(describe_group(shard, group)) end
   return rows
 end
 
--- Return {group, score, …} for a tier's first `count` groups in a range of scores.
-local function read_ready(tier, min_score, max_score, count)
+-- Return the lowest score in a range of a tier's scores, or nil.
+local function read_first_score(tier, min_score, max_score)
   local ready_key = prefix .. ":ready:" .. tier
-  return redis.call("ZRANGE", ready_key, min_score, max_score, "BYSCORE", "LIMIT", "0", format_int(count), "WITHSCORES")
+  local first = redis.call("ZRANGE", ready_key, min_score, max_score, "BYSCORE", "LIMIT", "0", "1", "WITHSCORES")
+  local _, score = unpack(first)
+  return score
 end
 
--- Add to `rows` up to `limit` unleased groups from a reply of read_ready.
-local function add_unleased(rows, tier, entries, leases)
+-- Add to `rows` a tier's first `count` unleased groups in a range of scores, given as {min, max, leased_count}.
+local function add_unleased(rows, tier, range, count, leases)
+  if count == 0 then return end
+  local ready_key = prefix .. ":ready:" .. tier
+  local read_count = format_int(count + range.leased_count)
   local added = 0
-  for group, due in each_pair(entries) do
-    if added == limit then break end
-    if not leases.has_group[group] then
-      table.insert(rows, flatten(describe_group(shard, group, tier, due)))
+  for _, group in ipairs(redis.call("ZRANGE", ready_key, range.min, range.max, "BYSCORE", "LIMIT", "0", read_count)) do
+    if added == count then break end
+    if not leases.token_by_group[group] then
+      table.insert(rows, flatten(describe_group(shard, group, tier)))
       added = added + 1
     end
   end
 end
 
--- Return when a tier's longest-waiting group became due, or nil. `due_entries` is {group, score, …} for the
--- tier's first due groups.
-local function get_oldest_due_ms(tier, due_entries)
-  local _, first_score = unpack(due_entries, 1, 2)
+-- Return when a tier's longest-waiting group became due, or nil.
+local function get_oldest_due_ms(tier)
+  local first_score = read_first_score(tier, "-inf", now)
   if not first_score then return nil end
   if tonumber(first_score) > 0 then return tonumber(first_score) end
   -- Groups published with arrival "front" have the score 0, so use the publish times of their heads instead.
-  local _, first_ordinary_score = unpack(read_ready(tier, "(0", now, 1))
-  local oldest_ms = tonumber(first_ordinary_score or now)
+  local oldest_ms = tonumber(read_first_score(tier, "(0", now) or now)
   local in_front = redis.call("ZRANGE", prefix .. ":ready:" .. tier, "-inf", 0, "BYSCORE", "LIMIT", 0, MAX_IN_FRONT)
   for _, group in ipairs(in_front) do
     local head = read("LINDEX", prefix .. ":q:" .. group, 0) or ""
@@ -142,9 +177,9 @@ local function get_oldest_due_ms(tier, due_entries)
 end
 
 -- Return an item of the reply's `tiers`.
-local function summarize_tier(tier, due_entries, leases, unhandled)
+local function summarize_tier(tier, leases, unhandled)
   local ready_key = prefix .. ":ready:" .. tier
-  local due_since_ms = get_oldest_due_ms(tier, due_entries) or shard.now
+  local due_since_ms = get_oldest_due_ms(tier) or shard.now
   -- Groups without a handler are parked, but still count towards the waiting time.
   local unhandled_since_ms = unhandled.since_by_tier[tier] or shard.now
   local wait_ms = shard.now - math.min(due_since_ms, unhandled_since_ms)
@@ -163,24 +198,26 @@ end
 local function inspect_ready_sets(leases, unhandled)
   local ready = { tiers = {}, waiting = {}, parked = {}, due_count = 0 }
   for _, tier in ipairs({ "4", "3", "2", "1", "0" }) do
-    local due_entries = read_ready(tier, "-inf", now, limit)
-    local summary = summarize_tier(tier, due_entries, leases, unhandled)
+    local summary = summarize_tier(tier, leases, unhandled)
     table.insert(ready.tiers, flatten(summary))
     ready.due_count = ready.due_count + summary.due
-    add_unleased(ready.waiting, tier, due_entries, leases)
+    if summary.due > 0 then
+      local past = { min = "-inf", max = now, leased_count = 0 }
+      add_unleased(ready.waiting, tier, past, get_limit("waiting"), leases)
+    end
     -- Leased groups have scores in the future too, so read enough entries to make up for them.
-    local future_entries = read_ready(tier, "(" .. now, "(+inf", limit + summary.leased)
-    add_unleased(ready.parked, tier, future_entries, leases)
+    local future = { min = "(" .. now, max = "(+inf", leased_count = summary.leased }
+    add_unleased(ready.parked, tier, future, get_limit("parked"), leases)
   end
   return ready
 end
 
 -- Return the names of the halted and the paused groups, and where the scan stopped. This reads `paused` rather than
 -- the ready sets, which have no empty groups.
-local function scan_held()
+local function scan_held(max_groups)
   local held = { halted = {}, paused = {}, cursor = "0" }
   repeat
-    local next_cursor, entries = unpack(redis.call("HSCAN", prefix .. ":paused", held.cursor, "COUNT", "500"))
+    local next_cursor, entries = unpack(redis.call("HSCAN", prefix .. ":paused", held.cursor, "COUNT", "250"))
     held.cursor = next_cursor
     for index = 1, #entries, 2 do
       local group = entries[index]
@@ -189,7 +226,7 @@ local function scan_held()
       -- The empty field holds the queue's flags.
       if group ~= "" then table.insert(is_halted and held.halted or held.paused, group) end
     end
-  until held.cursor == "0" or #held.halted + #held.paused >= MAX_SCANNED
+  until held.cursor == "0" or #held.halted + #held.paused >= max_groups
   return held
 end
 
@@ -198,7 +235,7 @@ local function describe_held(held)
   local rows = {}
   for _, groups in ipairs({ held.halted, held.paused }) do
     for _, group in ipairs(groups) do
-      if #rows >= limit then return rows end
+      if #rows >= get_limit("held") then return rows end
       table.insert(rows, flatten(describe_group(shard, group)))
     end
   end
@@ -240,7 +277,8 @@ local leases = scan_leases()
 local unhandled = { topics = {}, since_by_tier = {}, pause_counts = {} }
 if shard.size.unhandled > 0 then unhandled = get_unhandled_topics(shard) end
 local ready = inspect_ready_sets(leases, unhandled)
-local held = scan_held()
+local workers = list_workers()
+local held = scan_held(MAX_SCANNED - HELD_PER_WORKER * #workers - HELD_PER_LEASE * leases.scanned)
 local _, data_lost_ms = read_data_loss(shard)
 return flatten({
   now_ms = shard.now_ms,
@@ -249,7 +287,7 @@ return flatten({
   leased = describe_oldest_leases(leases),
   parked = ready.parked,
   held = describe_held(held),
-  workers = list_workers(),
+  workers = workers,
   lost_workers = list_lost_workers(),
   worker_count = shard.size.workers,
   workers_alive = count_live_workers(),

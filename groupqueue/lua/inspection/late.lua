@@ -2,8 +2,12 @@
 -- FLAGS no-writes
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] age_ms  integer  minimum age of a group's head, unless the group is first in its tier
+-- ARGV[2] part    string   first (everything, but only the first page of each scan) | errors | failures (continue
+--                          that scan, and defer its groups) | groups (describe deferred groups)
+-- ARGV[3] cursor  string   where the scan of `errors` or `failures` continues
+-- then per group: group
 -- Reply {now_ms, {{group, the tail's header, recorded depth, head, arrivals}, …}, {failing message, …}, {tier, …},
---   expiries}
+--   expiries, deferred, cursor of `errors`, cursor of `failures`}
 --   group           {name, value, …}, see describe_group in inspection/_rows.lua
 --   recorded depth  the group's score in `deep`, or 0
 --   head            the first element, or "" if it is large
@@ -11,9 +15,9 @@
 --   failing message {group, label, depth, first failure in ms, how long it has been failing in ms}
 --   tier            {tier, half of its longest wait in ms, how many groups have arrived in that time}
 --   expiries        {member, score, …}, see worker/_streaks.lua
--- Invariants: read-only. To bound the cost, a call scans about 20,000 errors and stops after 16 MB of messages. It
--- examines about 100 groups of each kind: timed out, quarantined, largest, leased, paused, failed, and in each tier
--- rate-limited. It lists about 1,000 failing messages.
+--   deferred        the names of old groups that this call didn't describe
+-- Invariants: read-only. To bound the cost, a call stops after 16 MB of messages, and examines about 100 groups of each
+-- kind: timed out, quarantined, largest, leased, paused, failed, and in each tier rate-limited.
 --
 -- `deep` has the last recorded depth of each large group. A label is a message's topic, followed by its task's name if
 -- it is a task.
@@ -32,17 +36,26 @@
 --@include count_tier_arrivals
 --@include read_inherited_streak
 local MAX_GROUPS = 100
-local MAX_FAILED_GROUPS = 1000
-local MAX_ERROR_PAGES = 20
+local MAX_ROWS_IN_FIRST_PART = 10
+local FIRST_ERRORS_PAGE_SIZE = "300"
+local FIRST_FAILURES_PAGE_SIZE = "50"
+local ERRORS_PAGE_SIZE = "1400"
+local FAILURES_PAGE_SIZE = "160"
+local FIRST_GROUP_OFFSET = 4
 local MAX_HEAD_BYTES = 16384
 local MAX_READ_BYTES = 16777216
 local TIMEOUT_PREFIX = "HandlerTimeout: "
 
 local age_ms = tonumber(ARGV[1])
+local part = ARGV[2]
+local cursor = ARGV[3]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "scheduled",
   "unhandled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
 local rows = {}
+local max_rows = part == "first" and MAX_ROWS_IN_FIRST_PART or 0 -- For report_if_old.
+local deferred = {}
+local failing = {}
 local tiers = {}
 local is_examined = {}
 local bytes_read = 0
@@ -77,12 +90,22 @@ local function report(group)
   if head ~= "" then add_row(group, head) end
 end
 
--- Report a group if its head was published at least age_ms ago.
+-- Report a group if its head was published at least age_ms ago, or defer it if the reply has enough rows.
 local function report_if_old(group)
   if is_examined[group] or bytes_read > MAX_READ_BYTES then return end
   is_examined[group] = true
   local head = read_head(group)
-  if head ~= "" and get_age_ms(head) >= age_ms then add_row(group, head) end
+  if head == "" or get_age_ms(head) < age_ms then return end
+  if #rows < max_rows then
+    add_row(group, head)
+  else
+    table.insert(deferred, group)
+  end
+end
+
+-- Halted groups are a problem of their own, and mustn't displace the groups that may be late.
+local function is_halted(pause_record)
+  return pause_record and string.sub(pause_record, 1, 6) == "halted"
 end
 
 -- Run ZRANGE on one of the shard's keys. A key of the wrong type counts as empty.
@@ -114,21 +137,18 @@ local function report_longest_waiting(tier)
   end
 end
 
-local function examine_timed_out_groups()
-  local cursor = "0"
+-- Examine the groups that timed out on a page of `errors`, and return the next cursor.
+local function examine_timed_out_groups(page_size)
+  local next_cursor, errors = unpack(redis.call("HSCAN", prefix .. ":errors", cursor, "COUNT", page_size))
   local timeouts = 0
-  for _ = 1, MAX_ERROR_PAGES do
-    local errors
-    cursor, errors = unpack(redis.call("HSCAN", prefix .. ":errors", cursor, "COUNT", "1000"))
-    for index = 2, #errors, 2 do -- The page is {group, error, …}.
-      if string.sub(errors[index], 1, #TIMEOUT_PREFIX) == TIMEOUT_PREFIX and timeouts < MAX_GROUPS then
-        local group = errors[index - 1]
-        timeouts = timeouts + 1
-        report_if_old(group)
-      end
+  for index = 2, #errors, 2 do -- The page is {group, error, …}.
+    if string.sub(errors[index], 1, #TIMEOUT_PREFIX) == TIMEOUT_PREFIX and timeouts < MAX_GROUPS then
+      local group = errors[index - 1]
+      timeouts = timeouts + 1
+      if not is_halted(redis.call("HGET", prefix .. ":paused", group)) then report_if_old(group) end
     end
-    if cursor == "0" then break end
   end
+  return next_cursor
 end
 
 -- A group that waits for its own rate limit is neither due nor leased, but is among the next to become due.
@@ -142,8 +162,8 @@ end
 -- Examine the groups on the first page of a hash, and the parents of any subgroups among them.
 local function examine_groups_in(hash)
   local _, entries = unpack(redis.call("HSCAN", prefix .. ":" .. hash, "0", "COUNT", MAX_GROUPS))
-  for group in each_pair(entries) do
-    report_if_old(group)
+  for group, value in each_pair(entries) do
+    if hash ~= "paused" or not is_halted(value) then report_if_old(group) end
     local parent = get_parent_group(group)
     if parent then report_if_old(parent) end
   end
@@ -193,37 +213,52 @@ local function describe_failing(group, failures)
   return { reported_name, label or "", depth, first_ms, until_ms - first_ms }
 end
 
-local function list_failing_messages()
-  local messages = {}
-  local _, entries = unpack(redis.call("HSCAN", prefix .. ":failures", "0", "COUNT", MAX_FAILED_GROUPS))
-  for index = 1, #entries, 2 do
-    local group = entries[index]
-    local failures = entries[index + 1]
-    local message = describe_failing(group, failures)
-    if message then table.insert(messages, message) end
-  end
-  -- A survivor has no failures of its own during its first call.
-  local _, holders = unpack(redis.call("HSCAN", prefix .. ":holders", "0", "COUNT", MAX_GROUPS))
-  for group in each_pair(holders) do
-    local message = redis.call("HEXISTS", prefix .. ":failures", group) == 0 and describe_failing(group, "")
-    if message then table.insert(messages, message) end
-  end
-  return messages
+-- Add a group's or subgroup's head to `failing`, if it is a failing message.
+local function examine_failing(group, failures)
+  local message = describe_failing(group, failures)
+  if not message then return end
+  table.insert(failing, message)
+  local reported_name = unpack(message)
+  if #failing <= MAX_GROUPS then report_if_old(reported_name) end
 end
 
-for tier = 0, 4 do report_longest_waiting(tier) end
-examine_timed_out_groups()
-for _, id_and_group in ipairs(read_range("quarantine", 0, MAX_GROUPS - 1)) do
-  report_if_old(string.sub(id_and_group, ID_LENGTH + 1))
+-- Examine the messages on a page of `failures`, and return the next cursor.
+local function examine_failures(page_size)
+  local next_cursor, entries = unpack(redis.call("HSCAN", prefix .. ":failures", cursor, "COUNT", page_size))
+  for group, failures in each_pair(entries) do examine_failing(group, failures) end
+  return next_cursor
 end
-local largest_groups = read_range("deep", 0, MAX_GROUPS - 1, "REV")
-for _, group in ipairs(largest_groups) do report_if_old(group) end
-examine_groups_in("holders")
-examine_groups_in("paused")
-local failing = list_failing_messages()
-for index = 1, math.min(#failing, MAX_GROUPS) do
-  local group = unpack(failing[index])
-  report_if_old(group)
+
+-- A survivor has no failures of its own during its first call.
+local function examine_survivors()
+  local _, holders = unpack(redis.call("HSCAN", prefix .. ":holders", "0", "COUNT", MAX_GROUPS))
+  for group in each_pair(holders) do
+    if redis.call("HEXISTS", prefix .. ":failures", group) == 0 then examine_failing(group, "") end
+  end
 end
-for tier = 0, 4 do examine_rate_limited_groups(tier) end
-return { shard.now_ms, rows, failing, tiers, read_range("expiries", "0", "-1", "WITHSCORES") }
+
+local expiries = {}
+local errors_cursor = "0"
+local failures_cursor = "0"
+if part == "errors" then
+  errors_cursor = examine_timed_out_groups(ERRORS_PAGE_SIZE)
+elseif part == "failures" then
+  failures_cursor = examine_failures(FAILURES_PAGE_SIZE)
+elseif part == "groups" then
+  for index = FIRST_GROUP_OFFSET, #ARGV do report(ARGV[index]) end
+else
+  for tier = 0, 4 do report_longest_waiting(tier) end
+  errors_cursor = examine_timed_out_groups(FIRST_ERRORS_PAGE_SIZE)
+  for _, id_and_group in ipairs(read_range("quarantine", 0, MAX_GROUPS - 1)) do
+    report_if_old(string.sub(id_and_group, ID_LENGTH + 1))
+  end
+  local largest_groups = read_range("deep", 0, MAX_GROUPS - 1, "REV")
+  for _, group in ipairs(largest_groups) do report_if_old(group) end
+  examine_groups_in("holders")
+  examine_groups_in("paused")
+  failures_cursor = examine_failures(FIRST_FAILURES_PAGE_SIZE)
+  examine_survivors()
+  for tier = 0, 4 do examine_rate_limited_groups(tier) end
+  expiries = read_range("expiries", "0", "-1", "WITHSCORES")
+end
+return { shard.now_ms, rows, failing, tiers, expiries, deferred, errors_cursor, failures_cursor }

@@ -2,13 +2,14 @@
 -- FLAGS no-writes
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] size    integer  approximate number of messages to read from the largest groups, and from the rest
+-- ARGV[2] seed    integer  selects one of the possible samples
 -- Reply {{messages represented, {relative weight, element, …}}, …}, for each large group and each tier
 -- Invariants: read-only. After 4 KB per requested message, each part of the reply gets only one element.
 --@include open_shard
 --@include format_int
 --@include try_read
 --@include get_tier
-local MESSAGES_PER_LARGE_GROUP = 20
+local MESSAGES_PER_LARGE_GROUP = 10
 local BYTES_PER_MESSAGE = 4096
 local MIN_TIER_FRACTION = 0.1 -- Of `size`, so that a tier with few groups still gets a useful sample.
 local WEIGHT_SCALE = 1000 -- Redis truncates the numbers in a reply to integers.
@@ -16,11 +17,12 @@ local GOLDEN_RATIO = 0.6180339887 -- The fractional parts of its multiples sprea
 local SHUFFLE_PRIME = 7919 -- Its multiples, modulo any smaller count, take each value once.
 
 local size = tonumber(ARGV[1])
+local seed = tonumber(ARGV[2])
 local shard = open_shard(KEYS[1], { "prio", "deep", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
 local is_large = {} -- The groups that have their own part of the reply.
 local large_messages_by_tier = {} -- The number of messages in those groups.
-local draws = 0 -- How often pick_index has been called.
+local draws = seed -- Increases with each call of pick_index.
 
 -- Return the index for pick `number`, when picking `count` of `total` items. The items are divided into `count` equal
 -- slices, and each pick comes from a different slice.

@@ -21,6 +21,7 @@ from groupqueue.actions import (
 )
 from groupqueue.actions.base import ActionContext, ActionResult
 from groupqueue.actions.topic_details import describe_unfinished
+from groupqueue.core.calls.common import MAX_LISTED_PER_CALL
 from groupqueue.core.inspection.dead_letter_ids import NO_ENTRY
 from groupqueue.core.inspection.topic_messages import read_unfinished
 from groupqueue.core.operations.groups import count_purgeable
@@ -223,7 +224,8 @@ def _cancel_prompt(_: Queue, options: Options) -> str:
 def _cancel_topic_prompt(queue: Queue, options: Options) -> str:
     topic = options["topic"]
     codec = conf.get_config(queue.name).codec
-    read = read_unfinished(queue.shards, topic, codec, MAX_LOOKUP_CALLS, {}, has_halted=True)
+    max_scanned = MAX_LOOKUP_CALLS * MAX_LISTED_PER_CALL
+    read = read_unfinished(queue.shards, topic, codec, max_scanned, {}, has_halted=True)
     counts = describe_unfinished(queue.run(read))
     return f"{counts} Permanently cancel all waiting messages of {identifier(topic)}?"
 
