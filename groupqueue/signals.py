@@ -72,6 +72,8 @@ message_failed = Signal()
 For a timeout, it is sent once a cancelled async handler has ended. If the process had to exit, it
 is sent by the worker that claims the message next, provided that the message was the known cause.
 
+It is not sent if the worker finds that a failed task has been cancelled.
+
 Args:
     delivery (Delivery): The delivery that failed.
     error (BaseException): The exception, which is a `HandlerTimeout` for a timeout.

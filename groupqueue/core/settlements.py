@@ -51,7 +51,7 @@ class Settlement(NamedTuple):
         error: Error message shown to operators.
         done: Number of leading messages to acknowledge.
         note: For a retry, "outage" if the error was transient. For a release, the topic that the
-            worker has no handler for, "snooze", "split" or "cancel".
+            worker has no handler for, "snooze", "split", "cancel" or "cancel failed".
         details: The topic on the first line, followed by the traceback.
         unused: Number of leased messages that no handler saw. They are refunded to the rate limits.
         result: A task's result. It is stored if the lease's first message is still first in its
@@ -233,8 +233,8 @@ class Settlement(NamedTuple):
 
     @property
     def is_cancel(self) -> bool:
-        """Whether this removes a task that has stopped because it was cancelled."""
-        return self.note == "cancel" and not self.error  # See `is_split`.
+        """Whether this removes a task because it was cancelled."""
+        return self.note in ("cancel", "cancel failed") and not self.error  # See `is_split`.
 
     @property
     def span(self) -> str:

@@ -65,6 +65,10 @@ class TaskRecord(NamedTuple):
     """The encoded fields of the last `Progress`, if any."""
     cancelled_ms: int = 0
     """When the task was cancelled, if that is why it has failed."""
+    is_interrupted: bool = False
+    """Whether the task was cancelled during a lease, but didn't stop on request."""
+    asked_to_stop_ms: int = 0
+    """When the task was cancelled, if that was during a lease and it hasn't failed since."""
     rejection: str = ""
     """Why the queue rejected the task's outbox row, if that is why it has failed."""
 
@@ -91,6 +95,7 @@ def decode_record(
         events,
         error.decode(errors="replace") if location == "halted" else "",
         is_missing=location == "gone",
+        is_interrupted=location == "interrupted",
     )
 
 
@@ -112,6 +117,6 @@ def _derive_state(events: Sequence[TaskEvent], location: str, token: int) -> Tas
         is_from_current_lease = latest.token == token
         if was_just_written or is_from_current_lease or latest.state == "SUCCESSFUL":
             return latest.state
-    if location in ("halted", "gone", "cancelled"):
+    if location in ("halted", "gone", "cancelled", "interrupted"):
         return "FAILED"
     return "READY"

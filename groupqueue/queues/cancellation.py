@@ -20,6 +20,7 @@ from django.db import connections
 from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.calls.tasks import Cancellation
+from groupqueue.core.inspection.search import find_in_group
 from groupqueue.core.inspection.stored_messages import decode_body
 from groupqueue.core.messages import Envelope
 from groupqueue.core.operations import cancellation
@@ -205,9 +206,19 @@ def _build_stored_request(
         retention_ms = _get_retention_ms(queue.name, message_id, record.body)
     elif assume_task:  # A task that stores no result has no record.
         retention_ms = 0
+    elif group:
+        retention_ms = _read_retention_ms(queue, message_id, group)
     coalesces = record is not None and _coalesces(queue.name, message_id, record.body)
     dedup_ms = round(conf.get_config(queue.name).dedup_window * 1000)
     return Cancellation(group, message_id, retention_ms, may_be_merged=coalesces, dedup_ms=dedup_ms)
+
+
+def _read_retention_ms(queue: Queue, message_id: str, group: str) -> int | None:
+    """Like `_get_retention_ms`, for a message near the front of its group, such as a leased one."""
+    codec = conf.get_config(queue.name).codec
+    find = partial(find_in_group, codec=codec, group=group, message_id=message_id)
+    message = queue.run(queue.shards.run_for_group(group, find)).message
+    return conf.get_result_ms(message.topic, message.payload) if message else None
 
 
 def _coalesces(queue: str, message_id: str, body: bytes) -> bool:

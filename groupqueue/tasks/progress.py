@@ -75,6 +75,13 @@ async def araise_if_cancelled() -> None:
         reporter.raise_if_cancelled()
 
 
+def check_cancellation(delivery: Delivery) -> None:
+    """Update the `is_cancelled` of a delivery's reporter, however recent its last check is."""
+    delivery.reporter = delivery.reporter or Reporter(delivery)
+    if not delivery.reporter.is_cancelled:
+        delivery.reporter.check()
+
+
 def get_reporter() -> Reporter | None:
     """Return the reporter of the task that is running in this context, creating it if necessary."""
     delivery = current_delivery.get()
@@ -104,7 +111,8 @@ class Reporter:
         self.next_check_at = 0.0
         self.has_raised = False
         """Whether `raise_if_cancelled` has raised TaskCancelled."""
-        self._is_cancelled = False
+        self.is_cancelled = False
+        """Whether a check or a report has found that the task was cancelled."""
         self._sent_number = 0
         self._lease = delivery.lease
         self._topic = delivery.topic
@@ -142,7 +150,7 @@ class Reporter:
 
     def raise_if_cancelled(self) -> None:
         """Raise TaskCancelled if a check or a report has found that the task was cancelled."""
-        if self._is_cancelled:
+        if self.is_cancelled:
             self.has_raised = True
             raise TaskCancelled
 
@@ -171,7 +179,7 @@ class Reporter:
         except GroupQueueError:
             return False
         if is_cancelled:
-            self._is_cancelled = True
+            self.is_cancelled = True
         return True
 
 

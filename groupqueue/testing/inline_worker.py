@@ -18,6 +18,7 @@ from groupqueue.common.compat import accept_old_names
 from groupqueue.common.sync_calls import call_sync
 from groupqueue.conf import get_config
 from groupqueue.core import calls
+from groupqueue.core.calls.worker import FetchResult
 from groupqueue.core.messages import TIERS
 from groupqueue.core.settlements import PAUSE_MARK, Settled, Settlement
 from groupqueue.exceptions import (
@@ -306,7 +307,7 @@ class _InlineWorker:
         self._shares.charge(preference, len(reply.rows))
         return bool(reply.rows)
 
-    def _send(self, owned: OwnedLease, settlement: Settlement) -> Settled:
+    def _send(self, owned: OwnedLease, settlement: Settlement) -> FetchResult:
         fetch = calls.worker.fetch(
             owned.source.prefix,
             WORKER_ID,
@@ -316,21 +317,22 @@ class _InlineWorker:
             rates=self._config.rates,
             history=encode_history(self._config.history, [owned], [settlement]),
         )
-        return self._transport.perform(fetch).settled[0]
+        return self._transport.perform(fetch)
 
     def _settle(self, owned: OwnedLease) -> Failure | None:
         """Settle a lease and record its outcome."""
         settlement, error = cast(Settlement, owned.settlement), owned.error
         self._table.remove([owned])
-        settled = self._send(owned, settlement)
-        report_settlement(self._table, owned, settled)
+        reply = self._send(owned, settlement)
+        [settled] = reply.settled
+        report_settlement(self._table, owned, settled, reply)
         if settled.word == "ok":
             self._processed += settlement.done
             if PAUSE_MARK in settlement.note:
                 self._unhandled.add(owned.lease.key)
             has_error = error is not None or settlement.error
             is_given_back = settlement.outcome == "release" and not has_error
-            if settlement.is_cancel:
+            if reply.cancelled:
                 return None
             if settlement.outcome == "ack" or settlement.is_split or is_given_back:
                 return None

@@ -40,6 +40,11 @@ class CallResult(NamedTuple):
         return self.settlement is not None and self.settlement.outcome not in ("release", "decline")
 
     @property
+    def is_cancelled(self) -> bool:
+        """Whether the call's task has raised an error after it was cancelled."""
+        return self.settlement is not None and self.settlement.is_cancel
+
+    @property
     def is_declined(self) -> bool:
         """Whether the first unfinished message has ended with an expected error."""
         return self.settlement is not None and self.settlement.outcome == "decline"

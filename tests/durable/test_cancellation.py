@@ -13,6 +13,7 @@ from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox.senders.commit import CommitSender
 from groupqueue.tasks import cancel, raise_if_cancelled
 from groupqueue.testing import run_until_empty
+from groupqueue.transport.connections import get_transport
 from tests.durable.conftest import (
     ALL_DATABASES,
     ALL_SERVERS,
@@ -129,6 +130,37 @@ def test_row_of_a_task_that_has_stopped_is_deleted(monkeypatch: pytest.MonkeyPat
     assert run_until_empty().processed == 0
 
     assert count_rows() == (0, 0)
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+def test_task_that_was_asked_to_stop_is_not_restored(
+    snapshots: Snapshots, *, is_kept: bool
+) -> None:
+    results = enqueue_three()
+    if is_kept:
+        relay()
+    assert get_transport().claim("worker", 3600)
+
+    assert not cancel(results[0])
+
+    snapshots.flush()
+    assert_only_others_run(0)
+
+
+def test_group_continues_behind_a_task_that_was_asked_to_stop() -> None:
+    first = shop.charge.enqueue(17, 0)
+    lease = get_transport().claim("worker", 3600)
+    assert lease
+    assert not cancel(first)
+    for cents in (1, 2):
+        shop.charge.enqueue(17, cents)
+    relay()
+    assert run_until_empty().processed == 0
+
+    get_transport().recover("worker", 0, is_dead=True)
+
+    assert_only_others_run(0)
+    assert not get_queue().check_integrity().faults
 
 
 def test_nothing_changes_while_the_database_is_unavailable() -> None:

@@ -47,13 +47,16 @@ def apply_fetch(model: QueueModel, request: FetchRequest, result: FetchResult) -
     # Subgroups compete with their parent for slots, so skip the minimum if any group is concurrent.
     claimable = sum(is_claimable(model, request, group) for group in model.groups.values())
     minimum = 0 if model.widths else min(limit, claimable)
+    # The model has already removed the tasks whose own settlements ended them.
+    queued_ids = {message.id for group in model.groups.values() for message in group.messages}
+    expired = [*result.expired, *(task for task in result.cancelled if task.id in queued_ids)]
+    is_ordered = not (result.dead_lettered or expired)
     for removed in result.dead_lettered:
+        _drop_expired(model, request, expired, only_doomed=True)
         group = _find_group_by_head(model, removed)
         assert group, f"{removed} was not the head of a group"
         assert is_due(model, request, group), f"{removed} was dead-lettered before it was due"
         model.dead_letter_next(group, removed.id)
-    expired = list(result.expired)
-    is_ordered = not (result.dead_lettered or result.expired)
     delivered = 0
     for number, lease in enumerate(result.leases):
         _drop_expired(model, request, expired)
@@ -86,13 +89,27 @@ def _find_group_by_head(model: QueueModel, removed: RemovedMessage) -> Group | N
     return heads[0] if heads else None
 
 
-def _drop_expired(model: QueueModel, request: FetchRequest, expired: list[RemovedMessage]) -> None:
-    """Remove from the model each expired message that is now first in its group."""
+def _drop_expired(
+    model: QueueModel,
+    request: FetchRequest,
+    expired: list[RemovedMessage],
+    *,
+    only_doomed: bool = False,
+) -> None:
+    """Remove from the model each expired or cancelled message that is now first in its group."""
     for removed in list(expired):
         group = _find_group_by_head(model, removed)
-        if group and is_due(model, request, group):
+        if not group or not is_due(model, request, group):
+            continue
+        if group.key in model.failed_groups and removed.id in model.cancelled_tasks:
+            model.dead_letter_next(group, removed.id)
+        elif only_doomed:
+            continue
+        else:
             model.drop_expired(group, removed.id)
-            expired.remove(removed)
+        expired.remove(removed)
+        _drop_expired(model, request, expired, only_doomed=only_doomed)  # Another may be first now.
+        return
 
 
 def is_due(model: QueueModel, request: FetchRequest, group: Group) -> bool:

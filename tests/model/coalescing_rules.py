@@ -47,8 +47,10 @@ class CoalescingRules(WorkerRules):
             assert self._supersede(calls.worker.Survivor(survivor, count, 0)) == Candidates(
                 "moved", []
             )
+            cancelled = sum(m.id in model.cancelled_tasks for m in group.messages[:count])
             model._remove_messages(group, count)
-            model.counts.update(superseded=count, delivered=count, acked=count)
+            count -= cancelled
+            model.counts.update(superseded=count, delivered=count, acked=count, cancelled=cancelled)
             group.deliveries = survivor.deliveries
         self.leases = [survivor if other.token == lease.token else other for other in self.leases]
 

@@ -182,7 +182,7 @@ class DeliveryModel(State):
         claimed_step = group.lease.due_step
         if settlement.unused:
             self.refund_rates(group.name, settlement.unused)
-        if outcome in ("retry", "crash", "release") and (
+        if outcome not in ("ack", "decline") and (
             settlement.is_cancel or group.messages[done].id in self.cancelled_tasks
         ):
             self._settle_cancelled(group, settlement)
@@ -381,7 +381,9 @@ class DeliveryModel(State):
         """Dead-letter the next message in a group whose first message failed."""
         failure = self.failed_groups[group.key]
         assert group.head.id == message_id == failure.ids[0], "dead-lettered out of order"
-        self._dead_letter_head(group, "group", f"queued behind failed message {failure.head_id}")
+        if not self.drop_cancelled(group):
+            error = f"queued behind failed message {failure.head_id}"
+            self._dead_letter_head(group, "group", error)
         self._remove_from_failure(group.key, [message_id])
         self.requeue(group)
 
@@ -389,10 +391,19 @@ class DeliveryModel(State):
         """Drop an expired message from the front of a group."""
         assert group.head.id == message_id, f"{message_id} was dropped but is not the head"
         assert group.head.expires == "passed", f"{message_id} has not expired"
-        self._remove_messages(group, 1)
-        self.counts["expired"] += 1
+        if not self.drop_cancelled(group):
+            self._remove_messages(group, 1)
+            self.counts["expired"] += 1
         group.has_slot = False
         self.requeue(group)
+
+    def drop_cancelled(self, group: Group) -> bool:
+        """Remove a group's head if it was cancelled during a lease, and return whether it was."""
+        if group.head.id not in self.cancelled_tasks:
+            return False
+        self._remove_messages(group, 1)
+        self.counts["cancelled"] += 1
+        return True
 
     def _remove_from_failure(self, name: str, ids: Sequence[str]) -> None:
         failure = self.failed_groups.get(name)

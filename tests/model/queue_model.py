@@ -76,7 +76,8 @@ class QueueModel(DeliveryModel):
             return "leased"
         if not group or group.head.id != message_id:
             return "moved"
-        self._dead_letter_head(group, "skipped", group.error or "")
+        if not self.drop_cancelled(group):
+            self._dead_letter_head(group, "skipped", group.error or "")
         self._remove_from_failure(group.key, [message_id])
         self.clear_halt(group.key)
         group.has_slot = False
@@ -127,6 +128,8 @@ class QueueModel(DeliveryModel):
         leased = [g for g in leased if g.lease and token in (None, g.lease.token)]
         for group in leased:
             self.release_lease(group)
+            if self.drop_cancelled(group):
+                self.requeue(group)
         return bool(leased)
 
     def recover(

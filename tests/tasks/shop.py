@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import threading
@@ -11,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from groupqueue import Retry
-from groupqueue.tasks import compat, raise_if_cancelled, report_progress, task
+from groupqueue.tasks import acancel, cancel, compat, raise_if_cancelled, report_progress, task
 from groupqueue.tasks.compat import TaskContext
 
 calls: list[Any] = []
@@ -71,6 +72,18 @@ def kill_worker(context: TaskContext[Any, Any], times: int) -> str:
 @task(timeout=0.1, on_exhausted="dead_letter")
 def hang() -> None:
     threading.Event().wait()
+
+
+@task(timeout=0.1, takes_context=True)
+def cancel_and_hang(context: TaskContext[Any, Any]) -> None:
+    cancel(context.task_result)
+    threading.Event().wait()
+
+
+@task(timeout=0.1, takes_context=True)
+async def async_cancel_and_hang(context: TaskContext[Any, Any]) -> None:
+    await acancel(context.task_result)
+    await asyncio.Event().wait()
 
 
 @task(group="busy", max_attempts=1, on_exhausted="dead_letter")

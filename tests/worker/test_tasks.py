@@ -12,6 +12,7 @@ from groupqueue.core.settlements import TaskSuccess
 from groupqueue.exceptions import TaskCancelled
 from tests import settings
 from tests.worker.harness import WorkerHarness
+from tests.worker.lifecycle.scenario import GRACE
 from tests.worker.local_worker import LocalWorker
 from tests.worker.services.test_call_reports import get_workers
 from tests.worker.services.test_heartbeats import FAST_HEARTBEATS
@@ -61,6 +62,24 @@ def test_task_has_its_own_timeout(harness: WorkerHarness) -> None:
     assert (result.status, result.attempts) == ("FAILED", 1)
     # The result is stored before the message is settled.
     wait_until(lambda: get_queue(harness.queue).snapshot().dead_letters == 1, "a dead letter")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["cancel_and_hang", "async_cancel_and_hang"])
+def test_cancelled_task_that_times_out_is_cancelled(harness: WorkerHarness, name: str) -> None:
+    from tests.tasks import shop
+
+    harness.configure(HISTORY={"count": 100}, MAX_CRASHES=1000)
+    harness.config.constants[GRACE] = 0.5
+    queue = get_queue(harness.queue)
+    result = getattr(shop, name).using(queue_name=harness.queue).enqueue()
+
+    harness.start_worker()
+
+    [entry] = wait_until(lambda: queue.history(result.id).entries, "the end of the task")
+    result.refresh()
+    assert (entry.outcome, result.errors[-1].exception_class) == ("cancelled", TaskCancelled)
+    assert not queue.snapshot().counters.get("expired")
 
 
 @pytest.mark.long

@@ -192,7 +192,10 @@ def _decode_result(reply: Reply) -> TaskRecord | None:
         return None
     location, token, error, report, cancelled_ms, *parts = reply
     record = decode_record(parts, location.decode(), int(token or 0), error)
-    if location == b"cancelled" and record.state == "FAILED":
+    if cancelled_ms and record.state != "FAILED":
+        record = record._replace(asked_to_stop_ms=int(cancelled_ms))
+    elif cancelled_ms and location not in (b"halted", b"gone"):
+        # In those places, the task was declined, or a worker of an earlier release has failed it.
         record = record._replace(cancelled_ms=int(cancelled_ms))
     return record._replace(progress=report)
 

@@ -81,6 +81,8 @@ end
 --@include reduce_or_clear_doom
 --@include place_groups
 --@lazy record_removed
+--@lazy is_cancelled
+--@lazy drop_cancelled
 local DEAD_LETTER_CHUNK_SIZE = 100
 local DEAD_LETTER_RETRY_MS = 1000
 
@@ -92,6 +94,7 @@ local function dead_letter_chunk(shard, group, tier, limit, head_id)
   if not try_read("XLEN", dead) then return elements, "WRONGKEY " .. dead .. " is not a stream" end
   while #elements < limit do
     local element = redis.call("LINDEX", shard.prefix .. ":q:" .. group, 0)
+    if is_cancelled(element) then break end
     local ok, error_text = dead_letter(shard, group, tier, "group", "queued behind failed message " .. head_id)
     if not ok then return elements, error_text end
     table.insert(elements, element)
@@ -112,6 +115,11 @@ local function dead_letter_remaining(shard, group, tier)
   if not count or depth == 0 then -- Only possible after a manual edit.
     reduce_or_clear_doom(shard, group)
     return false
+  end
+
+  if drop_cancelled(shard, group, tier) then -- It was in the same lease as the failed message.
+    reduce_or_clear_doom(shard, group, 1)
+    return true
   end
 
   shard.dead_lettered = shard.dead_lettered or {}

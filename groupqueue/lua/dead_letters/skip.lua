@@ -6,7 +6,8 @@
 -- ARGV[3] operation  string  unique id, used to detect retries
 -- Reply {"ok", messages left} | {"leased"} | {"moved"} | {"repeated"}
 --   "moved" means that the message isn't the head, and "repeated" that this operation has already taken effect.
--- Invariants: a leased head is never removed. The other messages keep their order.
+-- Invariants: a leased head is never removed. The other messages keep their order. A cancelled task, whose lease
+-- has expired, is removed without a dead letter.
 --@include open_shard
 --@include increment
 --@include format_score
@@ -24,6 +25,8 @@
 --@include record_call
 --@include record_removed
 --@include watch_group
+--@include is_cancelled
+--@include record_cancelled
 local requested_group = ARGV[1]
 local id = ARGV[2]
 local operation = ARGV[3]
@@ -40,10 +43,18 @@ local head = read("LINDEX", prefix .. ":q:" .. group, 0)
 if not head or string.sub(head, 1, ID_LENGTH) ~= id then return { "moved" } end
 
 local tier = get_tier(shard, group)
-local last_error = shard.size.errors > 0 and redis.call("HGET", prefix .. ":errors", group)
-local ok, error_text = dead_letter(shard, group, tier, "skipped", last_error or "")
-if not ok then error(error_text, 0) end
-record_removed(shard, group, { head }, "skipped")
+if is_cancelled(head) then
+  record_cancelled(shard, group, head, "ended")
+  redis.call("LPOP", prefix .. ":q:" .. group)
+  record_removed(shard, group, { head }, "cancelled")
+  increment_stat(shard, "cancelled", 1)
+else
+  local last_error = shard.size.errors > 0 and redis.call("HGET", prefix .. ":errors", group)
+  local ok, error_text = dead_letter(shard, group, tier, "skipped", last_error or "")
+  if not ok then error(error_text, 0) end
+  record_removed(shard, group, { head }, "skipped")
+  increment_stat(shard, "dead", 1)
+end
 clear_head_state(shard, { group })
 redis.call("HDEL", prefix .. ":holders", group) -- Left by an expired lease.
 clear_halt(shard, group)
@@ -51,7 +62,6 @@ reduce_or_clear_doom(shard, group, 1) -- If the whole group is being dead-letter
 local remaining = redis.call("LLEN", prefix .. ":q:" .. group)
 place_groups(shard, { { group, tier, format_score(shard.now), remaining } })
 increment(prefix .. ":backlog", tier, "-1")
-increment_stat(shard, "dead", 1)
 watch_group(shard, requested_group) -- So that the operator can follow the messages that were blocked.
 record_call(shard, operation, "1")
 -- place_groups sets `has_free_slot` if removing a subgroup lets another message of its concurrent group start.

@@ -160,6 +160,16 @@ local function record_changes(shard, kind, elements, detail)
   end
 end
 
+--@define journal_finished
+-- Journal that a message must not be restored. Unlike record_changes, this doesn't count a removal.
+--@include read_durable
+--@include append_changes
+local function journal_finished(shard, id)
+  local durable = read_durable(shard)
+  if not durable then return end
+  for _, database in ipairs(durable.databases) do append_changes(shard, database, CHANGE_FINISHED, { id }) end
+end
+
 --@define record_doom
 -- Journal that a group's remaining messages are being dead-lettered because the message `head_id` has failed. If
 -- `head_id` is "", journal that this has ended. The entry has the kind G, an id of zeros, and the detail

@@ -191,8 +191,9 @@ local function record_settled(shard, settlements, argument, worker)
     local removed = shard.removed[number]
     if removed then
       local entries = string.sub(argument, part_start, part_end - 1)
-      -- The worker may have expected a dead letter, but the group halts if the stream rejects the message.
-      if settlement.outcome == "halt" then entries = remove_dead_entry(entries) end
+      -- The worker may have expected another outcome. The group halts if the stream rejects a dead letter, and
+      -- settle_cancelled records a cancelled task itself.
+      if settlement.outcome == "halt" or settlement.is_recorded then entries = remove_dead_entry(entries) end
       page_parts[#page_parts + 1] = entries
       page_size = page_size + removed
     end

@@ -7,7 +7,7 @@
 -- ARGV[4] operation  string         unique id, used to detect retries
 -- Reply {"ok", token} | {"not leased"} | {"repeated"}
 -- Invariants: the delivery is not counted. Lock and score change together. A retry does not end a newer
--- lease.
+-- lease. A cancelled task is removed at once, because no worker may be free to claim its group.
 --@include open_shard
 --@include read
 --@include format_score
@@ -18,13 +18,16 @@
 --@include is_repeated
 --@include record_call
 --@include watch_group
+--@include increment
+--@include is_cancelled
+--@include drop_cancelled
 local ONLY_CALL = "1" -- The sequence number for detecting retries. This operation has just one call.
 
 local group = ARGV[1]
 local expected_token = ARGV[2]
 local max_token = tonumber(ARGV[3]) or math.huge
 local operation = ARGV[4]
-local shard = open_shard(KEYS[1], { "prio", "attempts", "holders", "paused", "scheduled",
+local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "scheduled",
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
 if is_repeated(shard, operation, ONLY_CALL) then return { "repeated" } end
@@ -53,6 +56,13 @@ end
 if #placements == 0 then return { "not leased" } end
 release_leases(shard, placements)
 watch_group(shard, group) -- Create receipts, so that `message_status` can report the outcomes.
+for _, placement in ipairs(placements) do
+  local name = placement[PLACEMENT_GROUP]
+  if is_cancelled(redis.call("LINDEX", prefix .. ":q:" .. name, "0") or "") then
+    increment(prefix .. ":attempts", name, "1") -- The history counts the released delivery, which may have run.
+    drop_cancelled(shard, name, placement[PLACEMENT_TIER])
+  end
+end
 record_call(shard, operation, ONLY_CALL)
 wake_worker(shard)
 return { "ok", released_token }

@@ -167,6 +167,7 @@ end
 --   ttl_ms  the result retention
 --   head    the group's first element if the settlement was accepted, otherwise false
 -- Invariants: requires the head's id but not the token, because the task has run even if its lease has expired.
+-- Only a cancelled task needs its lease, because it counts as cancelled from the moment that the lease ends.
 -- A key of the wrong type only loses its own result.
 --@include format_int
 --@include try_read
@@ -177,6 +178,7 @@ end
 --@lazy mark_for_migration
 --@lazy reset_read_budget
 --@lazy find_in_group
+--@lazy is_cancelled
 
 -- Return all the tasks of a settlement, each with `id`, `index`, `detail` and `ttl_ms`.
 local function unpack_tasks(first_task)
@@ -220,6 +222,8 @@ end
 local function record_task_result(shard, routing, settlement, task, holder)
   local element = find_task_element(shard, settlement, task)
   if not element then return end
+  local has_lease = settlement.task.head
+  if not has_lease and is_cancelled(element) then return end
   local record = read_task_record(shard, task.id, try_read)
   if not record then return end -- The key has the wrong type. A missing record is an empty table.
   local has_finished = task.detail ~= ""

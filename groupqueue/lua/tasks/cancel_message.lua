@@ -38,6 +38,7 @@
 --@include is_repeated
 --@include record_call
 --@include record_changes
+--@include journal_finished
 --@include record_removed
 --@include unpack_kept
 --@include create_task_record
@@ -160,6 +161,7 @@ local function ask_to_stop(position, element)
   elements[position] = string.sub(element, 1, PUBLISHED_END) .. CANCELLED_EXPIRY .. task_body
   for index = position, 1, -1 do redis.call("LPUSH", list, elements[index]) end
   mark_task("asked", task_body)
+  journal_finished(shard, id) -- A restored message would lack the mark.
 end
 
 -- Remove an unleased message from a group of `depth` messages. If it was the head, let the group continue.

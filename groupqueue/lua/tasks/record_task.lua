@@ -44,6 +44,12 @@ local function is_message_lost()
   return string.sub(head, 1, ID_LENGTH) ~= change.id
 end
 
+-- A task that was asked to stop counts as cancelled from the moment that its lease ends, so it can't succeed later.
+if change.status == "SUCCESSFUL" and try_read("HGET", shard.prefix .. ":task:" .. change.id, "cancel") then
+  local lock = shard.prefix .. ":lock:" .. get_lease_name(shard, change.group, change.id)
+  if try_read("GET", lock) ~= change.token then return { "stale" } end
+end
+
 local is_lost = is_message_lost() -- Check this before write_task_record fills in `record`.
 -- write_task_record updates both the key and the table `record`. A lost message must have no key, but the reply still
 -- needs the updated table, so write in either case and then delete the key.

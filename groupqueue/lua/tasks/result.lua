@@ -5,7 +5,8 @@
 -- Reply {location, lease token or "", last error of the head or "", progress or "", time of cancellation or "", group,
 -- body, entry, …}; see `record_task` and `report_task`
 --   entry     "<token> <status> <ms> <detail>"; the group, the body and the entries make up the task's record
---   location  "head", "halted" (head of a halted group), "behind", "gone", "cancelled" or "unknown"
+--   location  "head", "halted" (head of a halted group), "behind", "gone", "cancelled", "interrupted" (cancelled, but
+--             it may have taken effect) or "unknown"
 --   | {"linked", id of the task that runs in its place, 1 if it was superseded or else 0}; that id may be linked too
 -- Invariants: read-only. At most the first 1,000 messages of the group are searched.
 --@include open_shard
@@ -41,8 +42,9 @@ local function build_record()
     group = parse_scheduled_group(scheduled)
     element = parse_scheduled_element(scheduled)
   else
-    -- A durable queue knows each message's group. Otherwise, try the id, which names the group of an ungrouped task.
-    group = find_kept_group(shard, id) or id
+    -- A durable queue knows each message's group, and a cancellation or a progress report stores it. Otherwise, try
+    -- the id, which names the group of an ungrouped task.
+    group = find_kept_group(shard, id) or try_read("HGET", prefix .. ":task:" .. id, "group") or id
     element = try_read("LINDEX", prefix .. ":q:" .. get_lease_name(shard, group, id), 0)
   end
   if not element or string.sub(element, 1, ID_LENGTH) ~= id then return nil end
@@ -74,12 +76,15 @@ end
 
 -- Return the reply's `location`. A `cancel_state` of "asked" means that the task was asked to stop and may still be
 -- running. Any other state means that the cancellation is complete; see mark_cancelled.
-local function get_location(group, record, cancel_state)
+local function get_location(group, record, cancel_state, is_leased)
   if not cancel_state then return locate_message(group, record) end
+  if cancel_state == "ended" then return "interrupted" end
   if cancel_state ~= "asked" then return "cancelled" end
   local location = locate_message(group, record)
-  -- If the task's worker died after the request to stop, a claim has dropped the task as expired.
-  if location == "gone" and not has_failed(record) then return "cancelled" end
+  -- The next claim will remove the task.
+  if location == "head" and not is_leased then return "interrupted" end
+  -- The task was purged, or an earlier release has dropped it as expired.
+  if location == "gone" and not has_failed(record) then return "interrupted" end
   return location
 end
 
@@ -104,7 +109,7 @@ local progress, cancel_state, cancelled_ms =
 local group = get_lease_name(shard, record[TASK_RECORD_GROUP], id)
 local token = try_read("GET", prefix .. ":lock:" .. group)
 local last_error = redis.call("HGET", prefix .. ":errors", group)
-local location = get_location(group, record, cancel_state)
 local is_leased = tonumber(token or "") ~= nil
+local location = get_location(group, record, cancel_state, is_leased)
 if location == "head" and is_leased then add_missing_start(group, record, token) end
 return { location, token or "", last_error or "", progress or "", cancelled_ms or "", unpack(record) }

@@ -61,6 +61,7 @@ end
 --@define drop_expired
 -- Drop expired messages from the front of a group that is being claimed, then end its lease and requeue it.
 -- Drop at least one and at most 100, within `shard.drop_budget`. Append each group and id to `shard.expired`.
+-- A cancelled task also has an expiry time in the past, but is dropped separately, as cancelled.
 --@include format_int
 --@include increment
 --@include format_score
@@ -72,9 +73,15 @@ end
 --@include record_removed
 --@include record_changes
 --@include record_expired_streak
+--@include is_cancelled
+--@include drop_cancelled
 local DROP_CHUNK_SIZE = 100
 
 local function drop_expired(shard, group, tier)
+  if drop_cancelled(shard, group, tier) then
+    shard.drop_budget = shard.drop_budget - 1
+    return
+  end
   local list = shard.prefix .. ":q:" .. group
   local dropped = 0
   local elements = {}
@@ -82,7 +89,7 @@ local function drop_expired(shard, group, tier)
   shard.expired = shard.expired or {}
   while dropped < limit do
     local element = redis.call("LINDEX", list, 0)
-    if not element or not is_expired(shard, element) then break end
+    if not element or not is_expired(shard, element) or is_cancelled(element) then break end
     redis.call("LPOP", list)
     table.insert(shard.expired, get_parent_group(group) or group)
     table.insert(shard.expired, string.sub(element, 1, ID_LENGTH))

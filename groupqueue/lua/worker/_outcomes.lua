@@ -20,7 +20,8 @@
 --   quarantine  "<delay_ms> quarantine"   park it for an isolation process
 --   split       "<delay_ms> split"        park it, and isolate the unfinished messages
 --   pause       "<delay_ms> <reason>"     park it while a topic is paused; the reason is "<label>\npaused <topic>"
---   cancel      "0 cancel"                remove a task that has stopped
+--   cancel      "0 cancel"                remove a task that has raised TaskCancelled; sets `has_stopped`
+--   cancel      "0 cancel failed"         remove a cancelled task that has raised another error
 --   front       "front"                   make the group due since its head was published
 --   unclaim     "at <claimed_score>"      restore the score that the group had when it was claimed
 
@@ -38,7 +39,11 @@ local function parse_release(settlement, note)
     return "unhandled"
   end
   if note == "" then return "delay" end
-  if note == "snooze" or note == "quarantine" or note == "split" or note == "cancel" then return note end
+  if note == "snooze" or note == "quarantine" or note == "split" then return note end
+  if note == "cancel" or note == "cancel failed" then
+    settlement.has_stopped = note == "cancel"
+    return "cancel"
+  end
   settlement.reason = note
   return "pause"
 end
@@ -66,6 +71,7 @@ end
 --@include set_flag
 --@include dead_letter
 --@include get_parent_group
+--@include is_cancelled
 --@lazy record_outage
 --@lazy record_snooze
 --@lazy record_doom
@@ -194,33 +200,25 @@ function outcomes.dead_group(shard, settlement)
 end
 
 local function apply_failure_or_release(shard, settlement)
-  local outcome = settlement.outcome
-  local would_redeliver = outcome == "retry" or outcome == "crash" or outcome == "release"
-  if would_redeliver then
-    local head = settlement.head
-    local has_new_head = (settlement.done or "0") ~= "0" -- ack_batch_prefix has removed the `done` messages.
-    if has_new_head then head = redis.call("LINDEX", settlement.list, "0") or "" end
-    -- Either the task has stopped on request, or a cancellation during the lease has marked the head's expiry field.
-    local has_stopped = settlement.release_kind == "cancel"
-    local is_cancelled = has_stopped or string.sub(head, EXPIRES_START, HEADER_LENGTH) == CANCELLED_EXPIRY
-    if is_cancelled then return settle_cancelled(shard, settlement, head, has_stopped) end
-  end
-  return outcomes[outcome](shard, settlement)
+  local head = settlement.head
+  local has_new_head = (settlement.done or "0") ~= "0" -- ack_batch_prefix has removed the `done` messages.
+  if has_new_head then head = redis.call("LINDEX", settlement.list, "0") or "" end
+  -- The worker may not know that the task was cancelled. An expected error is the task's answer, like a return value.
+  local is_marked = settlement.outcome ~= "decline" and is_cancelled(head)
+  if is_marked or settlement.release_kind == "cancel" then return settle_cancelled(shard, settlement, head) end
+  return outcomes[settlement.outcome](shard, settlement)
 end
 
 --@define settle_cancelled
--- Remove a cancelled head instead of delivering it again. `has_stopped` means that the task raised TaskCancelled, in
--- which case its worker has sent a history entry. Otherwise, the entry is written here.
+-- Remove a cancelled head instead of applying the settlement's outcome.
 --@include record_removed
---@include record_changes
---@include mark_cancelled
-local function settle_cancelled(shard, settlement, head, has_stopped)
+--@include record_cancelled
+local function settle_cancelled(shard, settlement, head)
   settlement.outcome = "cancel"
-  settlement.is_recorded = not has_stopped -- Prevents a second history entry.
-  if not has_stopped then record_removed(shard, settlement.group, { head }, "cancelled") end
-  record_changes(shard, CHANGE_FINISHED, { head }) -- So that a durable queue doesn't restore the message.
-  -- In a task's status, "ended" means that it didn't stop on request, and so may have taken effect.
-  mark_cancelled(shard, string.sub(head, 1, ID_LENGTH), has_stopped and "stopped" or "ended")
+  -- A worker that knows of the cancellation has sent the history entry.
+  settlement.is_recorded = settlement.release_kind ~= "cancel"
+  if settlement.is_recorded then record_removed(shard, settlement.group, { head }, "cancelled") end
+  record_cancelled(shard, settlement.group, head, settlement.has_stopped and "stopped" or "ended")
   redis.call("LPOP", settlement.list)
   return 1, settlement.now
 end
@@ -229,15 +227,10 @@ end
 -- Record a declined message in its receipt, and in a durable queue's journal so that it isn't restored.
 --@include try_read
 --@include write_receipts
---@include read_durable
---@include append_changes
+--@include journal_finished
 local function record_declined(shard, element)
   if try_read("GET", shard.prefix .. ":watched") then write_receipts(shard, { element }, "declined") end
-  local durable = read_durable(shard)
-  if not durable then return end
-  -- Not record_changes, because count_unrecorded leaves these messages out.
-  local ids = { string.sub(element, 1, ID_LENGTH) }
-  for _, database in ipairs(durable.databases) do append_changes(shard, database, CHANGE_FINISHED, ids) end
+  journal_finished(shard, string.sub(element, 1, ID_LENGTH)) -- count_unrecorded leaves these messages out.
 end
 
 --@define park_for_pause

@@ -22,7 +22,7 @@
 -- The outcome is "<outcome> <done> <batch size> <unused> <result TTL in ms> <the task's index in the lease>",
 -- where fields that don't apply are empty or, at the end, omitted. `unused` messages are refunded to the rates.
 -- With HISTORY, one more argument follows, with the entries to record; see record_settled in history/_history.lua.
--- Reply {{status, remaining, …}, {lease, …}, wait_ms, expired, dead_lettered, places, paused_topics}
+-- Reply {{status, remaining, …}, {lease, …}, wait_ms, expired, dead_lettered, places, paused_topics, cancelled}
 --   lease          {group, token, deliveries, failures, tier, element, …}
 --   wait_ms        the time until more work is due, or WAIT_INDEFINITELY. It is STILL_PROMOTING if nothing was claimed
 --                  because due scheduled messages are still being promoted, that is, moved to their groups
@@ -30,6 +30,7 @@
 --   dead_lettered  optional {group, id, …} of messages dead-lettered along with their group
 --   places         optional; the score that each lease's group had when it was claimed, separated by spaces
 --   paused_topics  optional, with leases; the paused topics, each after a newline
+--   cancelled      optional {group, id, …} of cancelled tasks that a settlement or a claim has removed
 -- Invariants: settling requires the token and the head's id. A group is leased to one worker at a time. A
 -- fetch that leaves due groups unclaimed wakes another worker. An abandoned fetch claims nothing; see
 -- `recover`.
@@ -117,7 +118,7 @@ end
 local function build_reply(shard, results, leases, wait_ms, places)
   local has_places = places and #places > 0
   local has_paused_topics = #leases > 0 and shard.flags ~= "" and read_topic_pauses(shard) ~= ""
-  if not has_places and not has_paused_topics then
+  if not has_places and not has_paused_topics and not shard.cancelled then
     if not shard.dead_lettered then return { results, leases, wait_ms, shard.expired } end
     return { results, leases, wait_ms, shard.expired or {}, shard.dead_lettered }
   end
@@ -127,6 +128,10 @@ local function build_reply(shard, results, leases, wait_ms, places)
     -- Each pause is "\n<topic>\t<ms>\t<user>\t<reason>". Keep only "\n<topic>".
     local topics = string.gsub(read_topic_pauses(shard), "\t[^\n]*", "")
     reply[#reply + 1] = topics
+  end
+  if shard.cancelled then
+    if not has_paused_topics then reply[#reply + 1] = "" end
+    reply[#reply + 1] = shard.cancelled
   end
   return reply
 end

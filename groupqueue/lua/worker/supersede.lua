@@ -41,6 +41,8 @@
 --@include append_batch
 --@include parse_timestamps
 --@include record_removed
+--@include is_cancelled
+--@lazy record_cancelled
 --@include record_changes
 --@include take_snooze
 --@include inherit_streak
@@ -157,8 +159,24 @@ local function shrink_lease(group)
   released = released + extra
 end
 
--- Remove the messages before the survivor, count them in `superseded`, and return their elements. Set
--- `request.failed_ms` if the old head was failing.
+-- Record the cancelled tasks among removed elements, and return the other elements.
+local function exclude_cancelled(group, elements)
+  local others = {}
+  for index, element in ipairs(elements) do
+    if is_cancelled(element) then
+      local is_behind = index > 1
+      record_removed(shard, group, { element }, "cancelled", is_behind)
+      record_cancelled(shard, group, element, "ended")
+      increment_stat(shard, "cancelled", 1)
+    else
+      others[#others + 1] = element
+    end
+  end
+  return others
+end
+
+-- Remove the messages before the survivor, count them in `superseded`, and return their elements, both with and
+-- without any cancelled tasks. Set `request.failed_ms` if the old head was failing.
 local function remove_superseded(request)
   local group = request.group
   local position = request.position
@@ -171,15 +189,17 @@ local function remove_superseded(request)
   else
     request.failed_ms = inherit_streak(shard, group, removed[1], survivor_id)
   end
+  local is_behind = is_cancelled(removed[1]) -- If so, the head's attempts belong to none of the superseded messages.
+  local replaced = exclude_cancelled(group, removed)
   -- Add the messages to the history and to a durable queue's journal, in which a task's entry names its survivor.
-  record_removed(shard, group, removed, "superseded")
+  record_removed(shard, group, replaced, "superseded", is_behind)
   local is_task = request.kind ~= "message"
-  record_changes(shard, CHANGE_FINISHED, removed, is_task and survivor_id or "")
+  record_changes(shard, CHANGE_FINISHED, replaced, is_task and survivor_id or "")
   clear_head_state(shard, { group })
   redis.call("HSET", prefix .. ":attempts", group, request.deliveries)
   increment(prefix .. ":backlog", get_tier(shard, group), format_int(-position))
-  superseded = superseded + position
-  return removed
+  superseded = superseded + #replaced
+  return removed, replaced
 end
 
 -- Replace the records of removed tasks with links, so that they report the survivor's result; see tasks/_links.lua.
@@ -213,9 +233,9 @@ local function supersede(request)
   if not survivor or string.sub(survivor, 1, ID_LENGTH) ~= id then return { "moved", "", 0 } end
   if request.position > 0 then
     if not can_replace_head(request, survivor) then return { "moved", "", 0 } end
-    local removed = remove_superseded(request)
+    local removed, replaced = remove_superseded(request)
     if request.tracks_ids then save_superseded_ids(id, removed) end
-    if request.kind == "result" then link_to_survivor(group, removed, id) end
+    if request.kind == "result" and #replaced > 0 then link_to_survivor(group, replaced, id) end
     -- Record that a task stands for other calls, so that cancelling it doesn't discard their work. The mark also makes
     -- the key with the superseded ids migrate and expire.
     local is_task = request.kind ~= "message"

@@ -230,7 +230,8 @@ class ShardClient:
         for owned, settled in zip(fetch.finished, reply.settled, strict=True):
             if owned.started and owned.error is None and settled.word == "ok":
                 continue  # An ordinary success.
-            report_settlement(self._table, owned, settled, is_uncertain=owned in self._uncertain)
+            is_uncertain = owned in self._uncertain
+            report_settlement(self._table, owned, settled, reply, is_uncertain=is_uncertain)
             if not owned.started:  # A claim that ran nothing doesn't count towards the shares.
                 self._shares.refund(was_preferred=owned.was_preferred)
         self._uncertain.difference_update(fetch.finished)
@@ -336,7 +337,12 @@ def add_leases(
 
 
 def report_settlement(
-    table: LeaseTable, owned: OwnedLease, settled: Settled, *, is_uncertain: bool = False
+    table: LeaseTable,
+    owned: OwnedLease,
+    settled: Settled,
+    reply: FetchResult,
+    *,
+    is_uncertain: bool = False,
 ) -> None:
     """Log the result of a settlement and send the matching signals.
 
@@ -349,7 +355,8 @@ def report_settlement(
     if settlement is None or (settlement.outcome == "release" and not owned.started):
         return  # No work was done, so it doesn't matter if the lease had already ended.
     if settled.word == "ok":
-        if settlement.outcome in ("dead", "dead_group", "halt"):
+        is_exhausted = settlement.outcome in ("dead", "dead_group", "halt")
+        if is_exhausted and not _was_cancelled(settlement, reply):
             _send_exhausted_signal(owned, settlement, exception)
         return
     # Redis has rejected the settlement: the lease is "stale", or the group's head has "moved".
@@ -367,6 +374,13 @@ def report_settlement(
             extra={"action": "stale_settlement", **fields},
         )
         mark_lost(table, [owned])
+
+
+def _was_cancelled(settlement: Settlement, reply: FetchResult) -> bool:
+    """Return whether Redis has removed a cancelled task instead of applying the outcome."""
+    lease = settlement.lease
+    message_id = lease.rest[settlement.done - 1].id if settlement.done else lease.id
+    return any(task.id == message_id for task in reply.cancelled)
 
 
 def _send_exhausted_signal(

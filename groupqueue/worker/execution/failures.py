@@ -62,6 +62,8 @@ _EXHAUSTED = ("halt", "dead", "dead_group")
 
 message_declined = Signal()
 """Sent in place of `message_failed` for an expected error, with its `delivery` and `error`."""
+task_cancelled = Signal()
+"""Like `message_declined`, for any error of a task that has been cancelled."""
 
 
 class InboxIntegrityError(IntegrityError):
@@ -84,12 +86,8 @@ def get_failure_result(
         # The process is exiting, and may have caused the error by killing a handler's subprocess.
         return CallResult((), seconds, Settlement.release(call.leases[0].lease))
 
-    is_task = call.handler.get_result is not None
-    # After `once` has committed, it is too late to cancel.
-    if is_task and isinstance(error, TaskCancelled) and not call.is_committed:
-        # With this note, Redis removes the task instead of delivering it again.
-        cancel = Settlement.release(call.deliveries[0].lease)._replace(note="cancel")
-        return CallResult((), seconds, cancel, error)
+    if cancelled := _get_cancelled_result(call, error, seconds):
+        return cancelled
 
     unfinished = call.get_unfinished(finished)
     if not unfinished:
@@ -111,7 +109,9 @@ def get_failure_result(
 def get_failure_signal(
     call: HandlerCall, result: CallResult
 ) -> tuple[Signal, dict[str, Any]] | None:
-    """Return the signal and its arguments if a call has failed or was declined."""
+    """Return the signal and its arguments if a call has failed, or was declined or cancelled."""
+    if result.is_cancelled:
+        return task_cancelled, {"delivery": call.deliveries[0], "error": result.error}
     if not result.is_failure and not result.is_declined:
         return None
     delivery = call.get_unfinished(result.finished)[0]
@@ -167,6 +167,26 @@ def timeout_settlement(
     else:
         settlement = Settlement.crash(lease, _get_backoff_seconds(policy, crashes), text)
     return settlement.with_details(handler.label, format_traceback(error, -MAX_TRACEBACK_FRAMES))
+
+
+def _get_cancelled_result(
+    call: HandlerCall, error: BaseException, seconds: float
+) -> CallResult | None:
+    """Return the result of a cancelled task, to which no retry policy applies, or else None."""
+    if call.handler.get_result is None:  # Only tasks can be cancelled while they run.
+        return None
+    delivery = call.deliveries[0]
+    was_asked_to_stop = delivery.reporter is not None and delivery.reporter.is_cancelled
+    if call.is_committed:  # After `once` has committed, it is too late to cancel.
+        return _ignore_error(call, error, seconds) if was_asked_to_stop else None
+    if isinstance(error, TaskCancelled):
+        note = "cancel"
+    elif was_asked_to_stop and not _is_expected(call, error):  # An expected error is an answer.
+        note = "cancel failed"  # The task may have taken effect, so it keeps its dedup key.
+    else:
+        return None
+    # With either note, Redis removes the task instead of delivering it again.
+    return CallResult((), seconds, Settlement.release(delivery.lease)._replace(note=note), error)
 
 
 def _is_expected(call: HandlerCall, error: BaseException) -> bool:

@@ -63,8 +63,8 @@ class Attempt:
         """The result that was sent with `task_started`, or None if nothing would have read it."""
         self._encoded_value = b""
         """The task's return value, once `keep` has been called."""
-        self.has_raised = False
-        """Whether the task's function has raised an error, as opposed to a commit hook."""
+        self.is_cancelled = False
+        """Whether the task has ended as cancelled."""
         self.has_finish_receivers = False
         """Whether `task_finished` had receivers when the task started."""
         self.stores_result = self._options.result_retention > 0
@@ -301,6 +301,8 @@ class Attempt:
         delivery = self._delivery
         latest = self._entries[-1]
         record = TaskRecord(latest.state, delivery.group, body=b"", entries=self._entries)
+        if self.is_cancelled:
+            record = record._replace(cancelled_ms=latest.at_ms)
         result = build_result(task, delivery.payload, delivery.id, record, self._config.codec)
         # A record keeps only the latest attempts, but `context.attempt` must keep counting.
         if len(self._entries) >= MAX_ENTRIES:

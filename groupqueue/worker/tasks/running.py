@@ -10,6 +10,7 @@ task's status depends on whether the worker then decides to retry.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import sys
@@ -27,12 +28,7 @@ from groupqueue.conf.handler_options import HandlerOptions
 from groupqueue.core.delivery import Delivery, current_delivery
 from groupqueue.core.display_names import get_name
 from groupqueue.core.task_results import Unrecorded
-from groupqueue.exceptions import (
-    GroupQueueError,
-    HandlerTimeout,
-    TaskCancelled,
-    UnknownTask,
-)
+from groupqueue.exceptions import GroupQueueError, HandlerTimeout, UnknownTask
 from groupqueue.handlers import Handler, exits
 from groupqueue.tasks import lookup, options
 from groupqueue.tasks.backport_interop import has_custom_receivers, log_as_expected
@@ -44,10 +40,10 @@ from groupqueue.tasks.compat import (
 )
 from groupqueue.tasks.lazy_values import LAZY_TYPES, check_has_run
 from groupqueue.tasks.loading import load_task
-from groupqueue.tasks.progress import redis_threads
+from groupqueue.tasks.progress import check_cancellation, redis_threads
 from groupqueue.tasks.running import arun, run
 from groupqueue.worker.execution import stray_loops, task_progress
-from groupqueue.worker.execution.failures import message_declined
+from groupqueue.worker.execution.failures import message_declined, task_cancelled
 from groupqueue.worker.execution.sync_to_async_threads import detach_stray_loop
 from groupqueue.worker.tasks.attempt_status import Attempt, recover_result
 from groupqueue.worker.tasks.call_errors import translate_error
@@ -132,11 +128,11 @@ def _run(
     attempt = Attempt(delivery)
     needs_history = task.takes_context or has_custom_receivers(task_started)
     attempt.start(task, sender, needs_history=needs_history)
+    pid = os.getpid()
 
     def call(_: Delivery) -> bool:
         args, kwargs = attempt.get_arguments()
         token = current_delivery.set(delivery)  # For report_progress() and raise_if_cancelled().
-        pid = os.getpid()
         outer_loop = stray_loops.get_loop()
         try:
             value = task.call(*args, **kwargs)
@@ -145,7 +141,6 @@ def _run(
                 raise
             value = None
         except Exception as error:
-            attempt.has_raised = True
             translate_error(task, args, kwargs, error)
             raise
         finally:
@@ -160,11 +155,9 @@ def _run(
 
     try:
         has_run = once(call, delivery) if once else call(delivery)
-    except TaskCancelled as error:
-        # The worker sends no `message_failed` for a cancelled task. A commit hook is too late to
-        # cancel the task, so the worker treats its TaskCancelled like any other error.
-        if attempt.has_raised:
-            _record_failure(delivery, error, retry_seconds=None)
+    except (Exception, SystemExit) as error:
+        if os.getpid() == pid and _may_be_cancelled(run, delivery, error):
+            check_cancellation(delivery)
         raise
     if not has_run:
         attempt.skip()
@@ -183,11 +176,11 @@ async def _arun(
         uses_redis=attempt.must_record_start(needs_history=needs_history),
         has_receivers=has_receivers,
     )
+    pid = os.getpid()
 
     async def call(_: Delivery) -> bool:
         args, kwargs = attempt.get_arguments()
         current_delivery.set(delivery)
-        pid = os.getpid()
         try:
             value = await task.acall(*args, **kwargs)
         except SystemExit as error:
@@ -195,7 +188,6 @@ async def _arun(
                 raise
             value = None
         except Exception as error:
-            attempt.has_raised = True
             translate_error(task, args, kwargs, error)
             raise
         finally:
@@ -213,11 +205,10 @@ async def _arun(
             has_run = await once(call, delivery)
         else:
             has_run = await call(delivery)
-    except TaskCancelled as error:
-        # The worker sends no `message_failed` for a cancelled task. A commit hook is too late to
-        # cancel the task, so the worker treats its TaskCancelled like any other error.
-        if attempt.has_raised:
-            await sync_to_async(_record_failure)(delivery, error, retry_seconds=None)
+    except (Exception, SystemExit, asyncio.CancelledError) as error:  # A timeout causes the last.
+        if os.getpid() == pid and _may_be_cancelled(arun, delivery, error):
+            check = partial(check_cancellation, delivery)
+            await _call_sync(check, uses_redis=True, has_receivers=False)
         raise
     if not has_run:
         await _call_sync(attempt.skip, uses_redis=attempt.stores_result, has_receivers=False)
@@ -226,6 +217,11 @@ async def _arun(
         uses_redis=attempt.must_record_success(),
         has_receivers=attempt.has_finish_receivers,
     )
+
+
+def _may_be_cancelled(base: Handler[Any], delivery: Delivery, error: BaseException) -> bool:
+    """Return whether a cancellation would change how an error is settled; see `failures`."""
+    return not _resolve(base, delivery).options.is_expected(error)
 
 
 async def _call_sync(function: Callable[[], Any], *, uses_redis: bool, has_receivers: bool) -> Any:
@@ -267,6 +263,15 @@ def _record_expected_error(delivery: Delivery, error: BaseException, **_: object
     if attempt.decline(error):
         with log_as_expected(error):
             _send_failed(attempt, delivery, error)
+
+
+@receiver(task_cancelled, sender=run)
+@receiver(task_cancelled, sender=arun)
+def _record_cancellation(delivery: Delivery, error: BaseException, **_: object) -> None:
+    attempt = Attempt(delivery)
+    attempt.is_cancelled = True
+    if attempt.fail(error, "FAILED", unrecorded="start"):
+        _send_failed(attempt, delivery, error)
 
 
 def _send_failed(attempt: Attempt, delivery: Delivery, error: BaseException) -> None:

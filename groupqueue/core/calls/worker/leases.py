@@ -32,7 +32,7 @@ STILL_PROMOTING = -2
 """The wait time that a fetch returns while due messages are still being added to their groups."""
 _SINGLE_AND_MARK_LAST = 0
 _ISOLATED_MODE = 2
-_FETCH_REPLY_DEFAULTS = (None, None, None, (), (), b"", b"")
+_FETCH_REPLY_DEFAULTS = (None, None, None, (), (), b"", b"", ())
 """A fetch omits the empty fields at the end of its reply."""
 
 
@@ -59,6 +59,7 @@ class FetchResult(NamedTuple):
         places: For each lease, its group's place in line, for `Settlement.unclaim()`. Only set if
             `with_places` is true.
         paused_topics: The topics and task names that are paused. Only set if there are leases.
+        cancelled: Tasks that were removed because they had been cancelled during a lease.
     """
 
     settled: list[Settled]
@@ -70,6 +71,7 @@ class FetchResult(NamedTuple):
     is_joining: bool = False
     places: Sequence[bytes] = ()
     paused_topics: Sequence[str] = ()
+    cancelled: Sequence[RemovedMessage] = ()
 
 
 class Preference(NamedTuple):
@@ -391,9 +393,12 @@ def _decode_fetch(reply: Reply) -> FetchResult:
 
 def _decode_fetch_rows(reply: Reply) -> FetchResult:
     fields = (*reply, *_FETCH_REPLY_DEFAULTS[len(reply) :])
-    statuses, rows, wait_ms, expired_pairs, dead_pairs, scores, topic_lines = fields
+    statuses, rows, wait_ms, expired_pairs, dead_pairs, scores, topic_lines, cancelled_pairs = (
+        fields
+    )
     expired = _decode_removed(expired_pairs) if expired_pairs else []
     dead_lettered = _decode_removed(dead_pairs) if dead_pairs else []
+    cancelled = _decode_removed(cancelled_pairs) if cancelled_pairs else ()
     places = scores.split() if scores else ()
     paused = topic_lines.decode(errors="replace").split("\n")[1:] if topic_lines else ()
     settled = [
@@ -404,7 +409,18 @@ def _decode_fetch_rows(reply: Reply) -> FetchResult:
     if is_promoting:
         wait_ms = 0
     return FetchResult._make(
-        (settled, [], wait_ms, expired, dead_lettered, rows, is_promoting, places, paused)
+        (
+            settled,
+            [],
+            wait_ms,
+            expired,
+            dead_lettered,
+            rows,
+            is_promoting,
+            places,
+            paused,
+            cancelled,
+        )
     )
 
 
