@@ -66,6 +66,7 @@ class ActionContext:
         *,
         count: int | None = None,
         groups: Collection[str] = (),
+        message_ids: Collection[str] = (),
     ) -> ActionResult:
         """Write a result to the audit log, unless the action changed nothing.
 
@@ -74,6 +75,7 @@ class ActionContext:
             target: The group, message or job that was changed, if there was only one.
             count: The number of messages, groups or dead letters affected.
             groups: The affected groups, whose logs include the entry even if it has another target.
+            message_ids: The affected messages, unless the target or the result's text names them.
 
         Returns:
             The result. If the log can't be written, the change has still been made, so the error
@@ -92,7 +94,7 @@ class ActionContext:
             source=self.source,
         )
         try:
-            self.queue.perform(record_action(self.queue.prefix, entry, groups))
+            self.queue.perform(record_action(self.queue.prefix, entry, groups, message_ids))
         except GroupQueueError as error:
             return result.with_warning(
                 _("The change was made but not recorded in the audit log: %s") % error

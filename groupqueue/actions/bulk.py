@@ -45,9 +45,10 @@ def resume_halted(
     """
     groups = context.queue.halted(selection) if confirmed is None else confirmed
     names = {group.group for group in groups}
+    ids = [group.head_id for group in groups]
     calls.common.validate_per_second(per_second)
     flow = foreground_bulk_runner.resume_halted(context.queue.shards, groups, per_second)
-    operation = _BulkOperation(context, selection, script="resume", groups=names)
+    operation = _BulkOperation(context, selection, script="resume", groups=names, message_ids=ids)
     count = operation.run(flow)
     if count is None:
         return operation.record_interruption()
@@ -61,7 +62,7 @@ def resume_halted(
     result = ActionResult("ok", text % {"count": count, "filter": describe_filter(selection)}, data)
     if skipped:
         result = result.with_warning(_("Groups skipped because their state changed: %d.") % skipped)
-    return context.record(result, count=count, groups=names)
+    return context.record(result, count=count, groups=names, message_ids=ids)
 
 
 def redrive(
@@ -229,10 +230,18 @@ def _process_dead_letters(
     queue = context.queue
     codec = conf.get_config(queue.name).codec
     groups: set[str] = set()  # The flow adds each group that it changes.
+    ids: set[str] = set()
     flow = foreground_bulk_runner.process_dead_letters(
-        queue.shards, codec, kind, selection, to_tail=to_tail, per_second=per_second, groups=groups
+        queue.shards,
+        codec,
+        kind,
+        selection,
+        to_tail=to_tail,
+        per_second=per_second,
+        groups=groups,
+        message_ids=ids,
     )
-    operation = _BulkOperation(context, selection, script=kind, groups=groups)
+    operation = _BulkOperation(context, selection, script=kind, groups=groups, message_ids=ids)
     count = operation.run(flow)
     if count is None:
         return operation.record_interruption()
@@ -252,7 +261,9 @@ def _process_dead_letters(
         )
     text %= {"count": count, "filter": describe_filter(selection)}
     result = ActionResult("ok", text, {"letters": count, **extra_data})
-    return context.record(result, _get_target(selection), count=count, groups=groups)
+    return context.record(
+        result, _get_target(selection), count=count, groups=groups, message_ids=ids
+    )
 
 
 @dataclass
@@ -264,6 +275,7 @@ class _BulkOperation:
     script: str
     """The script that makes the changes. Its reply is the number of items that it changed."""
     groups: Collection[str]
+    message_ids: Collection[str]
     changed: int = 0
 
     def run(self, flow: Flow[int]) -> int | None:
@@ -287,7 +299,9 @@ class _BulkOperation:
         )
         result = ActionResult("interrupted", text % describe_filter(self.selection))
         target = _get_target(self.selection)
-        return self.context.record(result, target, count=self.changed, groups=self.groups)
+        return self.context.record(
+            result, target, count=self.changed, groups=self.groups, message_ids=self.message_ids
+        )
 
     def _perform(self, call: ScriptCall[Any]) -> Any:
         reply = self.context.queue.perform(call)

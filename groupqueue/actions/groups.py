@@ -40,11 +40,11 @@ def pause(context: ActionContext, group: str, note: str) -> ActionResult:
 
 def resume(context: ActionContext, group: str) -> ActionResult:
     """Resume a paused or halted group, resetting the attempt count of a halted message."""
+    halted_id = context.queue.explain(group).halted_id
     if not context.queue.resume(group):
         return make_result("not held", _("Group %(group)s is not paused or halted."), group=group)
-    return context.record(
-        make_result("ok", _("Resumed group %(group)s."), group=group), group, count=1
-    )
+    result = make_result("ok", _("Resumed group %(group)s."), group=group)
+    return context.record(result, group, count=1, message_ids=[halted_id])
 
 
 def retry(context: ActionContext, group: str) -> ActionResult:
@@ -65,7 +65,7 @@ def retry(context: ActionContext, group: str) -> ActionResult:
         result = result.with_warning(_("The queue is stopped. Start it to run the retry."))
     if view.paused_topic and retries_head:
         result = result.with_warning(_("Its topic is paused. Resume the topic to run the retry."))
-    return context.record(result, group, count=1)
+    return context.record(result, group, count=1, message_ids=[message_id])
 
 
 def skip(context: ActionContext, group: str, message_id: str) -> ActionResult:
@@ -99,7 +99,8 @@ def release(
     If `token` is None, release all of the group's leases, except those whose token is greater than
     `max_token`.
     """
-    holder = context.queue.explain(group).group.holder
+    view = context.queue.explain(group).group
+    holder = view.holder
     flow = context.queue.shards.run_for_group(
         group, lambda prefix: calls.operations.release(prefix, group, token, max_token=max_token)
     )
@@ -113,7 +114,9 @@ def release(
     )
     if holder:
         result = result.with_warning(_("Worker %s may still be running the handler.") % holder)
-    return context.record(result, group, count=1)
+    # A concurrent group's head is only the next message to start.
+    message_ids = [] if view.started else [view.head_id]
+    return context.record(result, group, count=1, message_ids=message_ids)
 
 
 def purge(context: ActionContext, group: str, cutoff: str | None = None) -> ActionResult:

@@ -21,8 +21,9 @@ from groupqueue.core.task_errors import is_declined
 from groupqueue.queues import Queue
 
 RunState = Literal[
-    "waiting", "running", "retrying", "failed", "succeeded", "declined", "ended", "unknown"
-]
+    "waiting", "running", "retrying", "failed", "succeeded", "declined", "cancelled", "ended",
+    "unknown",
+]  # fmt: skip
 """A run has "ended" if it has left its group without a record of its success or failure."""
 
 _BY_MESSAGE_STATE: dict[str, RunState] = {
@@ -33,6 +34,7 @@ _BY_MESSAGE_STATE: dict[str, RunState] = {
     "dead": "failed",
     "handled": "succeeded",
     "declined": "declined",
+    "cancelled": "cancelled",
     "unknown": "unknown",
 }
 _BY_TASK_STATE: dict[str, RunState] = {"SUCCESSFUL": "succeeded", "FAILED": "failed"}
@@ -73,6 +75,8 @@ def _read_run_state(
         return _BY_MESSAGE_STATE[status.state]
     # The message has left its group. If it was a task, its result may still be stored.
     record = yield calls.tasks.result(prefix, message_id)
+    if record and record.cancelled_ms:
+        return "cancelled"
     if record and is_declined(record, codec):
         return "declined"
     if record and record.state in _BY_TASK_STATE:

@@ -63,7 +63,11 @@ def retry(context: ActionContext, ids: Collection[str]) -> ActionResult:
     has_changed = unsent_states != [row.state for row in rows]
     result = ActionResult("ok" if has_changed else "not sent", text, data)
     return context.record(
-        result, _get_target(rows), count=data["sent"], groups={row.group for row in rows}
+        result,
+        _get_target(rows),
+        count=data["sent"],
+        groups={row.group for row in rows},
+        message_ids=[row.id for row in rows],
     )
 
 
@@ -93,7 +97,11 @@ def delete(context: ActionContext, ids: Collection[str], state: str | None = Non
         warning = _("Messages skipped because they were already sent or their state changed: %d.")
         result = result.with_warning(warning % len(skipped))
     return context.record(
-        result, _get_target(deleted), count=len(deleted), groups={row.group for row in deleted}
+        result,
+        _get_target(deleted),
+        count=len(deleted),
+        groups={row.group for row in deleted},
+        message_ids=[row.id for row in deleted],
     )
 
 

@@ -29,8 +29,10 @@ def reschedule(
         return _not_scheduled(message_id)
     if eta:
         due = eta.isoformat(sep=" ", timespec="seconds")
+    elif seconds := to_seconds(delay):
+        due = _("in %s") % format_duration(seconds)
     else:
-        due = _("in %s") % format_duration(to_seconds(delay))
+        due = _("now")
     text = _("Rescheduled message %(id)s. Due: %(due)s.") % {"id": message_id, "due": due}
     result = ActionResult("ok", printable(text), {"id": message_id})
     return context.record(result, message_id, count=1, groups=[] if group is None else [group])

@@ -280,8 +280,8 @@ def release_button(group: GroupView, hidden: Mapping[str, str]) -> Button:
         description=_("Release the lease on group %(group)s") % {"group": name},
         group=quote(group.group, safe=""),
         confirmation=_(
-            "The message will be delivered again. The current handler keeps running, but its"
-            " result will be rejected."
+            "The message will be delivered again, unless it was cancelled. The current handler"
+            " keeps running, but its result will be rejected."
         ),
         hidden={**hidden, "token": str(group.token)},
     )

@@ -74,6 +74,6 @@ def _get_hints() -> dict[str, str]:
         ),
         "group-paused": _("Choose “Resume” on the group's page to deliver its messages."),
         "timed-out": _("The group's page shows where it hung. Fix that, or raise its timeout."),
-        "schedule-failed": _("Fix the cause, then choose “Redrive” or “Delete” in Dead letters."),
+        "schedule-failed": _("Fix the cause, then choose “Redrive” or “Delete” on its page."),
         "outbox-refused": _("Choose “Retry” or “Delete” on the Outbox page."),
     }

@@ -21,3 +21,5 @@ class TaskDescription:
     """The group that enforces `concurrency`, if it is the same for every call."""
     coalesce: bool
     window_seconds: float
+    timeout_seconds: float | None
+    """None if the queue's HANDLER_TIMEOUT applies."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from groupqueue.common.durations import to_seconds
 from groupqueue.common.signatures import get_cached_signature
 from groupqueue.core.generated_groups import CONCURRENCY_PREFIX, generate_group
 from groupqueue.exceptions import UnknownTask
@@ -25,6 +26,7 @@ def describe_task(path: str) -> TaskDescription | None:
         signature = signature.replace(parameters=parameters)
     key = options.get("concurrency_key", path)
     has_one_limit = "concurrency" in options and isinstance(key, str) and "{" not in key
+    timeout = options.get("timeout")
     return TaskDescription(
         signature=signature,
         group=_describe_rule(options.get("group", "")),
@@ -33,6 +35,7 @@ def describe_task(path: str) -> TaskDescription | None:
         limited_group=generate_group(CONCURRENCY_PREFIX, key) if has_one_limit else "",
         coalesce=bool(options.get("coalesce")),
         window_seconds=get_window_ms(options) / 1000,
+        timeout_seconds=None if timeout is None else to_seconds(timeout),
     )
 
 

@@ -36,7 +36,7 @@ ACTIONS = {
     "retrying": ["retry", "skip", "cancel"],
     "running": ["release"],
     "waiting": ["cancel"],
-    "scheduled": ["reschedule", "cancel"],
+    "scheduled": ["reschedule", "reschedule", "cancel"],
     "outbox": ["cancel", "outbox-retry", "outbox-delete"],
 }
 

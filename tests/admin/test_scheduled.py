@@ -77,4 +77,5 @@ def test_search_result_acts_on_its_own_queue(manager: Client) -> None:
     for form in get_page(manager, admin_url("find"), queue="default", text=message_id).controls():
         manager.post(form.action, form.fields)
 
-    assert [entry.action for entry in get_queue("invoices").audit_log()] == ["cancel", "reschedule"]
+    actions = [entry.action for entry in get_queue("invoices").audit_log()]
+    assert actions == ["cancel", "reschedule", "reschedule"]

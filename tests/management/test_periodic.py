@@ -347,9 +347,11 @@ def test_admin_shows_no_last_tick_for_a_new_schedule(
 
 def test_last_outcome_follows_the_last_run(helper: QueueHelper, admin_client: Client) -> None:
     def get_outcome() -> str:
-        [row] = get_page(admin_client, admin_url("periodic")).tables["periodic"]
+        page = get_page(admin_client, admin_url("periodic"))
+        [row] = page.tables["periodic"]
         [listed] = run_cli("schedule", "--json").document["schedules"]
         assert row["Last outcome"].text == listed["last_run"]
+        assert f"{admin_url('message')}?queue=default&amp;id={listed['last_id']}" in page.html
         return listed["last_run"]
 
     declare(JUST_NOW)

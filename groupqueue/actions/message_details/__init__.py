@@ -3,7 +3,12 @@
 from __future__ import annotations
 
 from groupqueue.actions.message_details.base import MessageDetails, get_visible_result
-from groupqueue.actions.message_details.lookup import find_by_id, find_message, strip_ellipsis
+from groupqueue.actions.message_details.lookup import (
+    find_by_id,
+    find_message,
+    is_message_id,
+    strip_ellipsis,
+)
 from groupqueue.actions.message_details.wording import describe_message
 
 __all__ = [
@@ -12,5 +17,6 @@ __all__ = [
     "find_by_id",
     "find_message",
     "get_visible_result",
+    "is_message_id",
     "strip_ellipsis",
 ]

@@ -90,6 +90,10 @@ class MessageDetails:
     """For a duplicate or a superseded call, the id of the task that runs in its place."""
     has_failed_result: bool = False
     """Whether a task's result has the status FAILED."""
+    asked_to_stop_at: datetime.datetime | None = None
+    """When a task was cancelled during a lease, unless it has ended as cancelled since."""
+    is_interrupted: bool = False
+    """Whether a cancelled task may have taken effect, because it didn't stop on request."""
     is_complete: bool = True
     """False if a search stopped before it found the message."""
 
@@ -139,7 +143,7 @@ class MessageDetails:
         """The names of the subcommands that apply to the message."""
         actions = self._get_state_actions()
         can_be_asked_to_stop = self.is_task and self.state == "running"
-        if self.state in _CANCELLABLE or can_be_asked_to_stop:
+        if (self.state in _CANCELLABLE or can_be_asked_to_stop) and not self.asked_to_stop_at:
             actions += ("cancel",)
         if self.can_run_again:
             actions += ("run-again",)

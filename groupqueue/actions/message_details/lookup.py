@@ -91,6 +91,11 @@ def find_message(
     return queue.run(_Lookup(queue, details, max_calls).run(entry))
 
 
+def is_message_id(text: str) -> bool:
+    """Return whether a text is a well-formed id. That of a corrupt message may not be."""
+    return _ID.fullmatch(text) is not None
+
+
 def strip_ellipsis(text: str) -> str:
     """Remove the ellipsis from an abbreviated id, such as "…9f3c2a1b". Keep any other text."""
     return re.sub(r"\A(?:…|\.\.\.)(?=[0-9a-f]{8,32}\Z)", "", text)
@@ -371,6 +376,9 @@ class _Lookup:
         if record.progress:
             details.progress = self._decode_progress(record.progress)
         details.has_failed_result = record.state == "FAILED"
+        details.is_interrupted = record.is_interrupted
+        if record.asked_to_stop_ms:
+            details.asked_to_stop_at = from_epoch_ms(record.asked_to_stop_ms)
         if record.cancelled_ms:
             details.state = "cancelled"
         elif details.state == "unknown" and is_declined(record, self._config.codec):

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import datetime
+import math
+
 from django.utils.translation import gettext as _
 
+from groupqueue import conf
+from groupqueue.actions.declared_tasks import find_task
 from groupqueue.actions.message_details.base import MessageDetails, State
 from groupqueue.actions.outbox_rows import explain_rows
-from groupqueue.common.time_formats import format_time
+from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.core.display_names import TASK_TOPICS
 from groupqueue.core.inspection.explanations import Explanation
 from groupqueue.queues import PartialQueue
@@ -18,9 +23,56 @@ def describe_message(queue: PartialQueue, details: MessageDetails) -> str:
         return explain_rows(queue, [details.row])[details.row]
     if details.scheduled and details.state == "scheduled":
         return _("It is due at %s.") % format_time(details.scheduled.due_at)
+    if cancellation := _describe_cancellation(queue.name, details):
+        return cancellation
     if details.explanation and details.location:
         return _describe_queued(details.state, details.explanation, details.location.ahead)
     return _describe_departed(queue.name, details)
+
+
+def _describe_cancellation(queue: str, details: MessageDetails) -> str:
+    """Explain what becomes of a task that was cancelled after it had been claimed, if it was."""
+    if details.is_interrupted and details.state == "cancelled":
+        return _("A worker had already claimed it, so it may have taken effect.")
+    if not details.asked_to_stop_at:
+        return ""
+    if details.state == "handled":
+        return _("It was asked to stop, but finished anyway.")
+    if details.state != "running":
+        return _("It was cancelled, and will be removed when it is first in its group.")
+    text = _("It won't be retried, but only stops early if it calls raise_if_cancelled().")
+    return f"{text} {_describe_timeout(queue, details)}"
+
+
+def _describe_timeout(queue: str, details: MessageDetails) -> str:
+    """Say what ends a running task that ignores the request to stop."""
+    advice = _(
+        "If it hangs, release its group's lease so that the group continues, and restart its worker"
+        " to end the call."
+    )
+    task = find_task(details.name)
+    if task is None:
+        return _("Its timeout is unknown, because this process lacks the task.") + " " + advice
+    seconds = task.timeout_seconds or conf.get_config(queue).handler_timeout
+    if not seconds:
+        return _("It has no timeout.") + " " + advice
+    params = {"timeout": format_duration(seconds)}
+    started_at = _get_start(details)
+    if started_at is None:
+        return _("Its timeout ends it once it has run for %(timeout)s.") % params
+    deadline = started_at + datetime.timedelta(seconds=seconds)
+    seconds_left = (deadline - datetime.datetime.now(datetime.UTC)).total_seconds()
+    if seconds_left <= 0:
+        return _("Its timeout of %(timeout)s has passed, so it should end soon.") % params
+    params["left"] = format_duration(math.ceil(seconds_left))
+    return _("Its timeout of %(timeout)s ends it in about %(left)s.") % params
+
+
+def _get_start(details: MessageDetails) -> datetime.datetime | None:
+    """Return when the running attempt began. A later task of a lease may not have begun yet."""
+    if details.task_attempts and not details.task_attempts[-1].outcome:
+        return details.task_attempts[-1].started_at
+    return details.head.leased_since if details.head else None
 
 
 def _describe_queued(state: State, explanation: Explanation, messages_ahead: int) -> str:

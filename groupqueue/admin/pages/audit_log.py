@@ -4,22 +4,37 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from functools import partial
 
 from django.utils.translation import gettext as _
 
 from groupqueue.admin import formatting
-from groupqueue.admin.components import Block, Column, Row, Table, numeric
+from groupqueue.admin.components import Block, Column, Notice, Row, Table, numeric
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.request_state import PageContext
-from groupqueue.core.operations.audit_log import Action
+from groupqueue.core.operations.audit_log import Action, read_actions
+from groupqueue.exceptions import GroupQueueError
 
 ACTIONS_PER_PAGE = 100
+MAX_RELATED_ACTIONS = 10
 
 
 def get_blocks(context: PageContext) -> list[Block]:
     """Return the queue's most recent audit log entries."""
     actions = context.queue.audit_log(limit=ACTIONS_PER_PAGE)
     return [actions_table(actions, context, limit=ACTIONS_PER_PAGE)]
+
+
+def related_actions(
+    target: str, context: PageContext, *, is_message: bool = False
+) -> Table | Notice:
+    """Return the most recent entries about a group or, with `is_message`, about a message."""
+    read = partial(read_actions, target=target, limit=MAX_RELATED_ACTIONS, is_message=is_message)
+    try:
+        actions = context.queue.run(context.queue.shards.at(0, read))
+    except GroupQueueError:  # The audit log is in shard 0, which may be on another node.
+        return Notice(text=_("The audit log is unavailable."), style="warning")
+    return actions_table(actions, context, limit=MAX_RELATED_ACTIONS)
 
 
 def actions_table(actions: Sequence[Action], context: PageContext, *, limit: int) -> Table:
@@ -49,7 +64,7 @@ def _target_url(action: Action, context: PageContext) -> str:
         return ""
     if action.source == "bulk job" or action.action == "stop-job":  # The target is a job's id.
         return context.url("jobs")
-    if action.action in ("cancel", "reschedule"):
+    if action.action in ("cancel", "reschedule", "run-again"):
         return context.url("message", id=action.target)
     return context.url("find", text=action.target)
 

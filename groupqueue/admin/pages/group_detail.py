@@ -26,7 +26,7 @@ from groupqueue.admin.components import (
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.glossary import REASONS
 from groupqueue.admin.group_tables import held_reason_cell, state_cell
-from groupqueue.admin.pages.audit_log import actions_table
+from groupqueue.admin.pages.audit_log import related_actions
 from groupqueue.admin.pages.group_actions import action_buttons
 from groupqueue.admin.pages.related_messages import incomplete_notice, related_tables
 from groupqueue.admin.pagination import get_start, paginate
@@ -39,10 +39,8 @@ from groupqueue.core.inspection.inactive_message_search import Query
 from groupqueue.core.inspection.stored_messages import MessagePage, StoredMessage
 from groupqueue.core.messages import SUBGROUP_SEPARATOR
 from groupqueue.core.text_formatting import printable, truncate
-from groupqueue.exceptions import ServerUnavailable
 
 MESSAGES_PER_PAGE = 20
-MAX_ACTIONS = 10
 MAX_LOOKUP_CALLS = 30
 MAX_PAYLOAD_LENGTH = 20_000
 
@@ -84,11 +82,7 @@ def get_blocks(context: PageContext) -> list[Block]:
     if not related.history and explanation.state == "empty":
         text = _("There is no record of finished messages, because the HISTORY setting is off.")
         blocks.append(Notice(text=text, style="quiet"))
-    try:
-        actions = queue.audit_log(group=name, limit=MAX_ACTIONS)
-        blocks.append(actions_table(actions, context, limit=MAX_ACTIONS))
-    except ServerUnavailable:  # The audit log is in shard 0, which may be on another node.
-        blocks.append(Notice(text=_("The audit log is unavailable."), style="warning"))
+    blocks.append(related_actions(name, context))
     return blocks
 
 

@@ -15,6 +15,7 @@ from groupqueue.actions.message_details import (
     describe_message,
     find_message,
     get_visible_result,
+    is_message_id,
 )
 from groupqueue.actions.message_details.base import TaskAttempt
 from groupqueue.admin import formatting, group_tables, payload_display
@@ -34,13 +35,14 @@ from groupqueue.admin.components import (
 )
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.glossary import REASONS
-from groupqueue.admin.pages import dead_letters, outbox, scheduled
+from groupqueue.admin.pages import audit_log, dead_letters, outbox, scheduled
 from groupqueue.admin.pages.related_messages import history_table
 from groupqueue.admin.pages.task_options import describe_limit
 from groupqueue.admin.request_state import PageContext
 from groupqueue.admin.tracebacks import traceback_blocks
 from groupqueue.core.display_names import TASK_TOPICS
 from groupqueue.core.identifiers import new_id
+from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.json_output import json_or_repr
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import InvalidArgument
@@ -72,6 +74,10 @@ def get_blocks(context: PageContext) -> list[Block]:
         blocks.append(DefinitionList(id="details", caption=_("Details"), rows=rows))
     if details.history and details.history.entries:
         blocks.append(history_table(details.history, context))
+    if is_message_id(details.id):
+        log = audit_log.related_actions(details.id, context, is_message=True)
+        if isinstance(log, Notice) or log.rows:
+            blocks.append(log)
     if arguments:
         blocks += (replace(block, is_closed=True) for block in raw)
     return blocks
@@ -99,6 +105,9 @@ def state_notice(details: MessageDetails, context: PageContext) -> Notice:
     }[details.state]
     if details.dead_letter and details.dead_letter.reason in ("skipped", "group"):
         text = _("%s was dead-lettered.")  # It may never have run.
+    if details.asked_to_stop_at and details.state == "running":
+        text = _("%s was asked to stop, and is still running.")
+        style = "warning"
     text %= _("The task") if _get_topic(details) in TASK_TOPICS else _("The message")
     reason = printable(_explain_state(details, context))
     return Notice(text=text, details=[reason] if reason else [], style=style)
@@ -107,7 +116,8 @@ def state_notice(details: MessageDetails, context: PageContext) -> Notice:
 def _explain_state(details: MessageDetails, context: PageContext) -> str:
     if details.dead_letter:
         return _describe_reason(details.dead_letter.reason)
-    if details.explanation and details.location:
+    is_cancelled = details.asked_to_stop_at or details.state == "cancelled"
+    if details.explanation and details.location and not is_cancelled:
         view = details.explanation.group
         if details.state == "halted":
             return _describe_reason(view.held_reason)
@@ -168,6 +178,8 @@ def _detail_rows(details: MessageDetails, context: PageContext) -> Iterator[tupl
         yield label, context.topic_cell(details.name)
     if details.message:
         yield _("Published"), formatting.timestamp(details.message.published_at)
+    if details.asked_to_stop_at:
+        yield _("Asked to stop"), formatting.timestamp(details.asked_to_stop_at)
     if progress := details.progress:
         # The task writes this text, so it may contain payload data.
         text = progress.text if context.permissions.see_payloads else ""
@@ -291,7 +303,7 @@ def _permitted_buttons(details: MessageDetails, context: PageContext) -> Iterato
     """Yield the buttons that the user may use, even if the message's state rules them out."""
     if details.head and context.permissions.act:
         yield group_tables.retry_button(details.group, {})
-        yield group_tables.release_button(details.head.group, {})
+        yield _release_button(details, details.head.group)
         yield replace(group_tables.skip_button(details.head.group), label=_("Skip"))
     if details.scheduled:
         yield from scheduled.message_buttons(details.scheduled, context)
@@ -306,6 +318,17 @@ def _permitted_buttons(details: MessageDetails, context: PageContext) -> Iterato
         yield replace(drop, label=_("Delete"))
     if context.permissions.act_in_bulk:
         yield _run_again_button(details)
+
+
+def _release_button(details: MessageDetails, group: GroupView) -> Button:
+    button = group_tables.release_button(group, {})
+    if not details.asked_to_stop_at:
+        return button
+    confirmation = _(
+        "The task will be recorded as cancelled, and its group will continue. Its code keeps"
+        " running until it ends, times out or its worker is restarted."
+    )
+    return replace(button, confirmation=confirmation)
 
 
 def _run_again_button(details: MessageDetails) -> Button:

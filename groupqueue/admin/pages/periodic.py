@@ -47,7 +47,7 @@ def _halted_notice(status: ScheduleStatus) -> Notice:
     return Notice(text=text, details=[hint], style="error")
 
 
-def _outcome_cell(status: ScheduleStatus, last_run: RunState | None) -> Cell:
+def _outcome_cell(status: ScheduleStatus, last_run: RunState | None, context: PageContext) -> Cell:
     """Describe the last run, and the last tick if it didn't start a run."""
     runs = {
         "waiting": _("waiting"),
@@ -56,6 +56,7 @@ def _outcome_cell(status: ScheduleStatus, last_run: RunState | None) -> Cell:
         "failed": _("failed"),
         "succeeded": _("succeeded"),
         "declined": _("declined"),
+        "cancelled": _("cancelled"),
         "ended": _("ended"),
         "unknown": _("unknown"),
     }
@@ -68,12 +69,11 @@ def _outcome_cell(status: ScheduleStatus, last_run: RunState | None) -> Cell:
     skipped = skipped_ticks.get(status.became, "")  # `became` is the outcome of the last tick.
     if last_run is None:
         return formatting.plain(_("not run yet") if status.became == "new" else skipped)
+    link = context.message_cell(status.last_id, status.group).link
     if skipped:
         text = _("%(run)s; last tick %(skipped)s") % {"run": runs[last_run], "skipped": skipped}
-        return formatting.plain(text)
-    if last_run == "failed":
-        return Cell(runs[last_run], badge="badge halted")
-    return formatting.plain(runs[last_run])
+        return Cell(text, link=link)
+    return Cell(runs[last_run], link=link, badge="badge halted" if last_run == "failed" else "")
 
 
 def _row(status: ScheduleStatus, last_run: RunState | None, context: PageContext) -> Row:
@@ -100,7 +100,7 @@ def _row(status: ScheduleStatus, last_run: RunState | None, context: PageContext
         context.group_cell(status.group),
         # A new schedule records the last tick before its creation, although that tick never ran.
         formatting.optional_timestamp(None if status.became == "new" else status.last_at),
-        _outcome_cell(status, last_run),
+        _outcome_cell(status, last_run, context),
         states[status.state],
         formatting.plain("") if status.backlog is None else formatting.count(status.backlog),
     )

@@ -59,10 +59,17 @@ def message_buttons(scheduled: Scheduled, context: PageContext) -> Iterator[Butt
     params = {"id": formatting.identifier(scheduled.id).text}
     hidden = {"id": scheduled.id, "back": "scheduled"}
     if context.permissions.act:
-        due = timezone.localtime(scheduled.due_at).replace(tzinfo=None)
         yield Button(
             action="reschedule",
             queue=context.queue_name,  # The search page lists messages from every queue.
+            label=_("Run now"),
+            description=_("Run message %(id)s now") % params,
+            hidden={**hidden, "delay": "0"},
+        )
+        due = timezone.localtime(scheduled.due_at).replace(tzinfo=None)
+        yield Button(
+            action="reschedule",
+            queue=context.queue_name,
             label=_("Reschedule"),
             description=_("Reschedule message %(id)s") % params,
             confirmation=_("Enter a new due time, or a delay from now."),
@@ -76,7 +83,7 @@ def message_buttons(scheduled: Scheduled, context: PageContext) -> Iterator[Butt
                 Field(
                     name="delay",
                     label=_("Delay"),
-                    help_text=_("For example, 2h, or 0 for now. A delay overrides the due time."),
+                    help_text=_("For example, 2h. A delay overrides the due time."),
                 ),
                 reason_field(),
             ],

@@ -28,6 +28,7 @@ from groupqueue.core.text_formatting import to_single_line, truncate_for_storage
 from groupqueue.exceptions import InvalidArgument
 
 MAX_PURGED_PER_CALL = 100
+MAX_LOGGED_MESSAGES = 100
 MAX_LOGGED_GROUPS = 1000
 MAX_TRACKED_PER_CALL = 200
 MAX_PAUSE_TEXT_LENGTH = 500
@@ -272,21 +273,38 @@ def stop_job(prefix: str, job_id: str) -> ScriptCall[bool]:
 
 
 def log_action(
-    prefix: str, fields: Mapping[str, str], *, groups: Collection[str] = (), operation: str = ""
+    prefix: str,
+    fields: Mapping[str, str],
+    *,
+    groups: Collection[str] = (),
+    message_ids: Collection[str] = (),
+    operation: str = "",
 ) -> ScriptCall[bool]:
-    """Append an entry to the audit log. It also appears in the log of each of `groups`."""
+    """Append an entry to the audit log, and to the logs of `groups` and `message_ids`."""
     arguments: list[Argument] = [operation or new_id()]
     for name, value in fields.items():
         arguments += (name, truncate_for_storage(value))
-    if groups:
+    names = dict.fromkeys(groups)
+    if len(message_ids) <= MAX_LOGGED_MESSAGES:
+        names |= dict.fromkeys(filter(None, message_ids))
+    if names:
         is_listed = len(groups) <= MAX_LOGGED_GROUPS
-        arguments += ("groups", " ".join(map(_digest_group, groups)) if is_listed else "*")
+        arguments += ("groups", " ".join(map(_digest_group, names)) if is_listed else "*")
     return ScriptCall("log_action", prefix, arguments, decode_success, repeatable=True)
 
 
-def audit_log(prefix: str, target: str, start: str, limit: int) -> ScriptCall[list[Any]]:
+def audit_log(
+    prefix: str, target: str, start: str, limit: int, *, is_message: bool = False, since_ms: int = 0
+) -> ScriptCall[list[Any]]:
     """Read a page of the audit log, newest first."""
-    arguments = (truncate_for_storage(target), start, validate_limit(limit), _digest_group(target))
+    arguments = (
+        truncate_for_storage(target),
+        start,
+        validate_limit(limit),
+        _digest_group(target),
+        int(is_message),
+        since_ms,
+    )
     return ScriptCall("audit_log", prefix, arguments, list, repeatable=True)
 
 

@@ -44,6 +44,13 @@ class Step(NamedTuple):
     """The (group, id) pairs of the messages that become deliverable again."""
     groups: Collection[str] = ()
     """The groups that the step affects, for the audit log."""
+    removed_ids: Collection[str] = ()
+    """The ids of the messages that the step deletes."""
+
+    @property
+    def message_ids(self) -> list[str]:
+        """The messages that the step affects, for the audit log."""
+        return [*self.removed_ids, *(message_id for _group, message_id in self.messages)]
 
     def perform(self, prefix: str) -> Flow[int]:
         """Run the step within a flow that has already been routed to its shard."""
@@ -79,7 +86,10 @@ def plan_cancellations(messages: Iterable[tuple[Cancellation, bytes]]) -> list[S
             cursors[name] = cursor
         return int(status == "ok")
 
-    return [Step(partial(run, *message), 1, groups=[message[0].group]) for message in messages]
+    return [
+        Step(partial(run, request, name), 1, groups=[request.group], removed_ids=[request.id])
+        for request, name in messages
+    ]
 
 
 def plan_dead_letters(
@@ -109,7 +119,8 @@ def plan_dead_letters(
     if job.kind == "drop":
         for chunk in calls.common.chunked(refs, size):
             run = partial(calls.dead_letters.drop, entries=[ref.entry for ref in chunk])
-            yield Step(run, len(chunk), groups={ref.group for ref in chunk})
+            ids = [ref.message_id for ref in chunk]
+            yield Step(run, len(chunk), groups={ref.group for ref in chunk}, removed_ids=ids)
     elif job.to_tail:
         for sequence in _split_by_group(refs).values() if isolate_groups else [refs]:
             for chunk in calls.common.chunked(sequence, size):

@@ -23,7 +23,7 @@ from groupqueue.core.inspection.message_status import (
     scan_dead_letters,
 )
 from groupqueue.core.messages import SUBGROUP_SEPARATOR, from_epoch_ms
-from groupqueue.core.operations.audit_log import Action, record_action
+from groupqueue.core.operations.audit_log import Action, add_message_ids, record_action
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobState, JobView, Progress, read_jobs
 from groupqueue.core.operations.bulk_planner import (
     PAUSE_REASON,
@@ -140,6 +140,7 @@ class _JobRunner:
         self._cutoff_times: dict[str, int] = {}
         """When the job was submitted, by the clock of each shard."""
         self._unlogged_groups: set[str] = set()
+        self._unlogged_ids: set[str] = set()
         self._unlogged = 0
         """The number of changes that are not in the audit log yet.
 
@@ -168,8 +169,11 @@ class _JobRunner:
             source="bulk job",
         )
         with contextlib.suppress(GroupQueueError):  # A damaged log must not fail the job.
-            yield record_action(self._shards.prefix(0), action, self._unlogged_groups)
+            yield record_action(
+                self._shards.prefix(0), action, self._unlogged_groups, self._unlogged_ids
+            )
         self._unlogged_groups.clear()
+        self._unlogged_ids.clear()
 
     def report_progress(
         self, state: JobState | None = None, messages: Sequence[tuple[str, str]] = ()
@@ -334,6 +338,7 @@ class _JobRunner:
             if changed := (yield from flow):
                 self._unlogged += changed
                 self._unlogged_groups.update(step.groups)
+                add_message_ids(self._unlogged_ids, step.message_ids)
         except (*TRANSIENT_ERRORS, _LayoutChanged):
             raise
         except GroupQueueError as error:

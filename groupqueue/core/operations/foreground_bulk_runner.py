@@ -14,6 +14,7 @@ from groupqueue.core.inspection.dead_letters import (
 )
 from groupqueue.core.inspection.partial_reads import run_unless_resharding
 from groupqueue.core.inspection.snapshot import GroupView
+from groupqueue.core.operations.audit_log import add_message_ids
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobKind
 from groupqueue.core.operations.bulk_planner import (
     PAUSE_REASON,
@@ -51,10 +52,12 @@ def process_dead_letters(
     to_tail: bool = False,
     per_second: float | None = None,
     groups: set[str] | None = None,
+    message_ids: set[str] | None = None,
 ) -> Flow[int]:
     """Redrive or drop the matching dead letters, one shard at a time, and return the count.
 
-    The affected groups are added to `groups`, even if the operation is interrupted.
+    The affected groups and messages are added to `groups` and `message_ids`, even if the operation
+    is interrupted.
     """
     yield from validate_filter(shards, selection)
     # The filter is passed to the runner separately for each shard.
@@ -62,7 +65,7 @@ def process_dead_letters(
     if shards.layout.in_use > 1 and not (selection.entries or selection.cutoff):
         # Exclude messages that are dead-lettered while earlier shards are being processed.
         selection = replace(selection, cutoff=(yield from newest_entries(shards)))
-    runner, shard_count = ForegroundRunner(job, codec, groups), shards.layout.in_use
+    runner, shard_count = ForegroundRunner(job, codec, groups, message_ids), shards.layout.in_use
 
     def run_on_shard(prefix: str) -> Flow[int]:
         nonlocal shard_count
@@ -82,9 +85,16 @@ def process_dead_letters(
 class ForegroundRunner:
     """Redrive or drop dead letters one shard at a time, with a shared rate limit."""
 
-    def __init__(self, job: BulkJob, codec: Codec, groups: set[str] | None = None) -> None:
+    def __init__(
+        self,
+        job: BulkJob,
+        codec: Codec,
+        groups: set[str] | None = None,
+        message_ids: set[str] | None = None,
+    ) -> None:
         self.processed = 0
         self._groups = groups
+        self._message_ids = message_ids
         self._job = job
         self._codec = codec
         self._delay_seconds = 0.0
@@ -110,6 +120,8 @@ class ForegroundRunner:
                     yield self._delay_seconds
                 if self._groups is not None:
                     self._groups.update(step.groups)
+                if self._message_ids is not None:
+                    add_message_ids(self._message_ids, step.message_ids)
                 self.processed += yield from step.perform(prefix)
                 self._delay_seconds = step.size / job.per_second if job.per_second else 0.0
         return self.processed

@@ -1,42 +1,56 @@
 -- audit_log: read the audit log of operator actions, newest first.
 -- FLAGS no-writes
--- KEYS[1] prefix  routing key of the shard
--- ARGV[1] target  string   filter by group or message; "" for all
--- ARGV[2] from    string   first entry id, or +
--- ARGV[3] limit   integer  1..500
--- ARGV[4] digest  string   also match entries whose `groups` field has this digest, or is "*"
+-- KEYS[1] prefix      routing key of the shard
+-- ARGV[1] target      string   filter by group or message; "" for all
+-- ARGV[2] from        string   first entry id, or +
+-- ARGV[3] limit       integer  1..500
+-- ARGV[4] digest      string   also match entries whose `groups` field has this digest
+-- ARGV[5] is_message  0 | 1    whether the target is a message's id
+-- ARGV[6] since_ms    integer  ignore older entries
 -- Reply {next cursor or "", {{entry id, {field, value, …}}, …}}
--- Invariants: read-only. A call scans at most 1,000 entries.
+-- Invariants: read-only. A call scans at most 300 entries, and stops after about 250 KB.
 --@include open_shard
---@include each_pair
-local MAX_SEARCHED = 1000
+local MAX_SEARCHED = 300
+local MAX_BYTES = 250000
+local CHUNK_SIZE = 20 -- An entry's `groups` can have 12 KB.
 
 local target = ARGV[1]
 local from = ARGV[2]
 local limit = tonumber(ARGV[3])
 local digest = ARGV[4]
+local is_message = ARGV[5] == "1"
+local since_ms = ARGV[6]
 local shard = open_shard(KEYS[1], { "log" })
 
--- Return whether an entry names the target, or is a bulk action whose `groups` may include it.
--- `groups` has a digest of each affected group's name, or is "*" if there were too many groups.
-local function has_target(fields)
-  for name, value in each_pair(fields) do
-    if name == "target" and value == target then return true end
-    if name == "groups" and (value == "*" or string.find(value, digest, 1, true)) then return true end
-  end
-  return false
+-- Return whether a field names the target. `groups` has a digest of each affected group's name and message's id, or is
+-- "*" if there were too many groups. Any group may be among those, but a given message is unlikely to be.
+local function has_target(name, value)
+  if name == "target" then return value == target end
+  if name == "detail" then return is_message and string.find(value, target, 1, true) end
+  if name ~= "groups" then return false end
+  if value == "*" then return not is_message end
+  return string.find(value, digest, 1, true)
 end
 
-local is_filtered = target ~= ""
-local page_size = is_filtered and MAX_SEARCHED or limit
-local entries = redis.call("XREVRANGE", shard.prefix .. ":log", from, "-", "COUNT", page_size)
 local matches = {}
-local next_cursor = ""
-for _, entry in ipairs(entries) do
-  local entry_id, fields = unpack(entry)
-  next_cursor = "(" .. entry_id -- The parenthesis excludes this entry.
-  if not is_filtered or has_target(fields) then table.insert(matches, entry) end
-  if #matches == limit then return { next_cursor, matches } end
+local searched = 0
+local bytes = 0
+while searched < MAX_SEARCHED and bytes < MAX_BYTES do
+  local entries = redis.call("XREVRANGE", shard.prefix .. ":log", from, since_ms, "COUNT", CHUNK_SIZE)
+  for _, entry in ipairs(entries) do
+    local entry_id, fields = unpack(entry)
+    from = "(" .. entry_id -- The parenthesis excludes this entry.
+    local is_match = target == ""
+    for index = 1, #fields, 2 do
+      local name = fields[index]
+      local value = fields[index + 1]
+      is_match = is_match or has_target(name, value)
+      bytes = bytes + #value
+    end
+    if is_match then table.insert(matches, entry) end
+    if #matches == limit then return { from, matches } end
+  end
+  if #entries < CHUNK_SIZE then return { "", matches } end -- The log has no older entries.
+  searched = searched + #entries
 end
-if #entries < page_size then next_cursor = "" end -- The log has no older entries.
-return { next_cursor, matches }
+return { from, matches }

@@ -200,6 +200,7 @@ def _format_summary(details: MessageDetails, document: dict[str, Any]) -> str:
 
 def _serialize_message(details: MessageDetails) -> dict[str, Any]:
     stored = json_output.message_to_dict(details.message) if details.message else {}
+    asked_at = details.asked_to_stop_at
     return {
         "id": details.id,
         "state": details.state,
@@ -215,6 +216,7 @@ def _serialize_message(details: MessageDetails) -> dict[str, Any]:
         "attempts": list(map(json_output.to_dict, details.task_attempts)),
         "history": json_output.history_to_dict(details.history) if details.history else None,
         "replaced_by": details.replaced_by or None,
+        "asked_to_stop_at": asked_at.isoformat(timespec="milliseconds") if asked_at else None,
         "actions": details.actions,
         "is_complete": details.is_complete,
     }

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import threading
+
 from groupqueue.tasks import task
 from tests.browser.shop.handlers import is_fixed
 
@@ -12,3 +14,9 @@ def send_welcome(customer_id: int, to: str) -> str:
     if customer_id == 0 and not is_fixed("welcome"):
         raise RuntimeError("the mailbox is full")
     return f"sent to {to}"
+
+
+@task(group="export:{shop_id}", timeout="1h")
+def export_orders(shop_id: int) -> None:
+    """Simulate a call that hangs."""
+    threading.Event().wait()

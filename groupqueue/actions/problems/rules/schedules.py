@@ -82,5 +82,6 @@ def _check_last_run(evidence: Evidence, status: ScheduleStatus) -> Iterator[Prob
             }
             hint = _("Fix the cause, then run %s, or delete that dead letter.")
             hint %= format_command(evidence.config.name, "redrive", letter.entry)
-            yield Problem("schedule-failed", "warning", text, hint, "dead")
+            params = {"id": status.last_id, "group": status.group}
+            yield Problem("schedule-failed", "warning", text, hint, "message", params)
             return
