@@ -174,3 +174,16 @@ def test_only_the_longest_calls_are_decoded_but_all_are_counted(helper: QueueHel
 
     assert read("") == {"a": (3, [9]), "b": (2, [7]), "silent": (12, [60] * 10)}
     assert read("note") == {"a": (2, [5]), "b": (2, [7]), "silent": (0, [])}
+
+
+def test_snapshot_lists_halted_groups_first_although_there_are_many_workers(
+    helper: QueueHelper,
+) -> None:
+    halted = fail_groups(helper, "halted", 20, halt)
+    helper.client.hset(
+        f"{helper.queue.prefix}:paused", mapping={f"paused-{n}": "paused 1 " for n in range(900)}
+    )
+    helper.client.zadd(f"{helper.queue.prefix}:workers", {f"w-{n}": 1 for n in range(200)})
+
+    assert {view.group for view in helper.queue.snapshot(limit=20).held} == set(halted)
+    assert helper.queue.snapshot(limit=1).halted == 20

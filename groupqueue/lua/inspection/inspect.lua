@@ -34,8 +34,7 @@
 --   replayed         see count_replayed in durable/_kept.lua
 --   eviction         see read_eviction in eviction/_memory.lua
 -- Invariants: read-only. To bound the cost, a call scans at most 2,000 leases, 2,000 paused or halted groups
--- (fewer with many workers or leases), 10,000 groups without a handler, and 100 groups per tier published with
--- arrival "front".
+-- (see max_held), 10,000 groups without a handler, and 100 groups per tier published with arrival "front".
 --
 -- A group's score in its tier's ready set says when it can be claimed. The score is in the past for a waiting group, in
 -- the future for a leased or parked group, and infinite for a held group.
@@ -278,7 +277,10 @@ local unhandled = { topics = {}, since_by_tier = {}, pause_counts = {} }
 if shard.size.unhandled > 0 then unhandled = get_unhandled_topics(shard) end
 local ready = inspect_ready_sets(leases, unhandled)
 local workers = list_workers()
-local held = scan_held(MAX_SCANNED - HELD_PER_WORKER * #workers - HELD_PER_LEASE * leases.scanned)
+local max_held = MAX_SCANNED
+-- A list of held groups needs the whole scan, to put the halted ones first. Otherwise, the scan only counts.
+if get_limit("held") <= 1 then max_held = max_held - HELD_PER_WORKER * #workers - HELD_PER_LEASE * leases.scanned end
+local held = scan_held(max_held)
 local _, data_lost_ms = read_data_loss(shard)
 return flatten({
   now_ms = shard.now_ms,
