@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import redis.asyncio
@@ -75,6 +75,11 @@ class _InterruptSafeMixin(_Connection):  # type: ignore[misc]
         self._unfinished += 1
         self._apply_deadline()
         super().send_command(*stringify_integers(args), **kwargs)
+
+    def pack_commands(self, commands: Sequence[Any]) -> Any:
+        """Count the replies of a redis-py pipeline, which doesn't call `send_command`."""
+        self._unfinished += len(commands)
+        return super().pack_commands(commands)
 
     def ensure_connected(self) -> None:
         """Prepare an idle connection for use, reconnecting if the server has closed it."""

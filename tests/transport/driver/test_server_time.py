@@ -68,3 +68,10 @@ def test_network_delay_is_not_counted(default_server: Server) -> None:
             elapsed_seconds = time.monotonic() - started
 
     assert 0 < busy_us.total() / 1e6 <= elapsed_seconds - 2 * delay_seconds
+
+
+def test_measured_calls_reuse_their_connection(node: Node) -> None:
+    with measure_server_time():
+        client_ids = {node.execute(("CLIENT", "ID")) for _ in range(3)}
+
+    assert len(client_ids) == 1
