@@ -5,7 +5,7 @@ The queue has 100,000 groups with 1,000,000 messages, 10,000 halted groups, 1,00
 
 Exits with status 1 if a page takes more than 300 ms, if one of its script calls takes more than
 10 ms, or if it needs more than 10 round trips per shard of a queue. A search of all dead letters
-may take 10 more, and a page that scans the history may take 70.
+may take 10 more, and a page that scans the history or the failing groups may take 70.
 
 Redis's times are the CPU time that the server reports for its main thread. Each call counts with
 the least of its repeats, so other load on the machine has little effect on them.
@@ -51,7 +51,8 @@ GROUPS, DEPTH, HALTED, DEAD, WORKERS = 100_000, 10, 10_000, 1_000, 200
 TASKS = 3_000
 MAX_PAGE_MS, MAX_CALL_MS, MAX_ROUND_TRIPS = 300, 10, 10
 # These pages scan data that has no index, which takes many calls if each is to be short.
-SCANNING_PAGES, MAX_SCAN_ROUND_TRIPS = ("find/", "runs/?", "group/", "message/"), 70
+SCANNING_PAGES = ("find/", "runs/?", "group/", "message/", "errors/", "topic/")
+MAX_SCAN_ROUND_TRIPS = 70
 CALLS = 50  # Running in each worker.
 REPEATS = 5
 

@@ -218,3 +218,17 @@ def test_rows_do_not_depend_on_hidden_text(
     assert viewer.get(admin_url("dead"), guess).status_code == 403
     assert viewer.get(admin_url("dead"), guess | {"format": "jsonl"}).status_code == 403
     assert "dead" not in get_page(viewer, admin_url("dead"), origin="TimeoutError: secret").tables
+
+
+def test_list_filtered_by_date_reads_full_pages(
+    sharded: ShardedQueue, viewer: Client, calls_made: list[str]
+) -> None:
+    get_page(viewer, admin_url("dead"), since="1970-01-01")
+    with_few_letters = calls_made.count("letters")
+    for number in range(60):
+        sharded.dead_letter(0, f"99000000-{number}")
+    calls_made.clear()
+
+    get_page(viewer, admin_url("dead"), since="1970-01-01")
+
+    assert calls_made.count("letters") == with_few_letters

@@ -104,7 +104,7 @@ def _scan(
             selection,
             should_stop,
             cursor=cursor,
-            page_size=PAGE_SIZE + 1,
+            page_size=max(PAGE_SIZE + 1, min_scanned),
             skipped=queue.skipped,
             with_tracebacks=False,
         )
