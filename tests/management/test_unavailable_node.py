@@ -220,6 +220,8 @@ def test_admin_shows_groups_on_healthy_shards(outage: Outage, admin_client: Clie
         healthy in get_page(admin_client, admin_url("letter"), entry=outage.entries[healthy]).html
     )
     assert "No matching groups" not in get_page(admin_client, admin_url("find"), text=lost).html
+    gaps = get_page(admin_client, admin_url("find"), text=healthy).tables["not-searched"]
+    assert any("Unavailable shards" in row["Left out"].text for row in gaps)
     for name, query in (("group", {"group": lost}), ("letter", {"entry": outage.entries[lost]})):
         assert admin_client.get(admin_url(name), query | {"part": "live"}).status_code == 503
 

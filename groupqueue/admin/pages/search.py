@@ -129,7 +129,7 @@ def _find_name_gaps(result: SearchResult, related: RelatedMessages, link: str) -
         text = _("Some group names or message ids. Groups scanned: %s.")
         yield Gap(text % formatting.format_number(result.scanned), link)
     if related.incomplete:
-        text = _("Some group names and message ids in: %s.")
+        text = _("Some group names and message ids in: %s. “group_queues find” scans further.")
         yield Gap(text % describe_incomplete(related), link)
     if related.history is None:
         yield Gap(_("Finished runs, because the HISTORY setting is off."), is_permanent=True)
