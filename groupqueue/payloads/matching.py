@@ -50,18 +50,18 @@ class PayloadMatcher:
         # It can also be copied from a call as tables show it: send(17, to="eve").
         self._may_be_call = any(character in text for character in "(=)")
         self._failed_topics: set[str] = set()
-        # However JSON spells the text, it has this word. That doesn't hold for another codec's
+        # However JSON spells the text, it has these words. That doesn't hold for another codec's
         # bytes, and a search mustn't depend on values that are redacted.
-        self._word = b""
+        self._words: set[bytes] = set()
         if type(config.codec) is JSONCodec and config.show_payloads is True:
-            words = _WORD.findall(text.casefold().encode(errors="replace"))
-            self._word = max(words, key=len, default=b"")
+            self._words = set(_WORD.findall(text.casefold().encode(errors="replace")))
 
     def rules_out(self, stored: bytes) -> bool:
         """Return whether a stored message can't match. This is much faster than decoding it."""
         if not stored.isascii() or b"\\u" in stored:  # Some other characters fold to ASCII letters.
             return False
-        return self._word not in stored.lower()
+        lowercase = stored.lower()
+        return any(word not in lowercase for word in self._words)
 
     def find(self, message: Message) -> str | None:
         """Return the text's surroundings, "" if it's absent, or None if nothing is visible."""
