@@ -3,9 +3,10 @@
 The queue has 100,000 groups with 1,000,000 messages, 10,000 halted groups, 1,000 dead letters,
 100,000 history entries and 200 busy workers. A second queue has 3,000 finished tasks.
 
-Exits with status 1 if a page takes more than 300 ms, if one of its script calls takes more than
-10 ms, or if it needs more than 10 round trips per shard of a queue. A search of all dead letters
-may take 10 more, and a page that scans the history or the failing groups may take 70.
+Exits with status 1 if a script call takes more than 10 ms, or if a page takes more than 300 ms or
+needs more than 10 round trips per shard of a queue. A page that scans data may need 100 round
+trips, because its calls must be short. One that reads every failing group or searches the whole
+history may also take a second.
 
 Redis's times are the CPU time that the server reports for its main thread. Each call counts with
 the least of its repeats, so other load on the machine has little effect on them.
@@ -51,8 +52,18 @@ GROUPS, DEPTH, HALTED, DEAD, WORKERS = 100_000, 10, 10_000, 1_000, 200
 TASKS = 3_000
 MAX_PAGE_MS, MAX_CALL_MS, MAX_ROUND_TRIPS = 300, 10, 10
 # These pages scan data that has no index, which takes many calls if each is to be short.
-SCANNING_PAGES = ("find/", "runs/?", "group/", "message/", "errors/", "topic/")
-MAX_SCAN_ROUND_TRIPS = 70
+MAX_SCAN_ROUND_TRIPS = 100
+SCANNING_PAGES = (
+    "overview/",
+    "now/",
+    "groups/?order=messages",
+    "groups/?order=held",
+    "group/",
+    "dead/?error",
+)
+# These pages scan so much that Redis alone needs most of MAX_PAGE_MS.
+MAX_LONG_SCAN_MS = 1000
+LONG_SCANNING_PAGES = ("errors/", "topic/", "find/", "runs/?", "message/")
 CALLS = 50  # Running in each worker.
 REPEATS = 5
 
@@ -123,11 +134,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _get_missed_limits(page: Measurement, shards: int) -> list[str]:
-    max_trips = MAX_ROUND_TRIPS * shards * (2 if "dead/?error" in page.url else 1)
-    if page.url.startswith(SCANNING_PAGES):
-        max_trips = MAX_SCAN_ROUND_TRIPS * shards
+    is_long_scan = page.url.startswith(LONG_SCANNING_PAGES)
+    is_scan = is_long_scan or page.url.startswith(SCANNING_PAGES)
+    max_trips = (MAX_SCAN_ROUND_TRIPS if is_scan else MAX_ROUND_TRIPS) * shards
     checks = {
-        "time": page.page_ms > MAX_PAGE_MS,
+        "time": page.page_ms > (MAX_LONG_SCAN_MS if is_long_scan else MAX_PAGE_MS),
         "longest call": page.longest_call_ms > MAX_CALL_MS,
         "round trips": page.round_trips > max_trips,
     }

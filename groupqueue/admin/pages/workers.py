@@ -32,7 +32,7 @@ from groupqueue.core.inspection.worker_status import get_state, is_unresponsive
 
 WORKERS_PER_PAGE = 50
 # These limits don't apply to the page of a single worker.
-MAX_CALLS_SHOWN = 100
+MAX_CALLS_SHOWN = 50
 MAX_GROUPS_SHOWN = 5
 
 Reports = Sequence[tuple[WorkerView, CallReport]]
