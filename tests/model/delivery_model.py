@@ -153,8 +153,12 @@ class DeliveryModel(State):
     def settle(self, settlements: Sequence[Settlement]) -> list[tuple[str, int]]:
         """Apply settlements. Return the status and remaining group depth for each."""
         results, seen = [], set[str]()
+        unsettled = dict(self.groups)
         for settlement in settlements:
-            self._store_result(settlement)
+            group = self.get_leased_group(settlement.lease)
+            is_valid = group is not None and settlement.lease.id in (group.head.id, "")
+            has_lease = is_valid and bool(unsettled.pop(get_lease_key(settlement.lease), None))
+            self._store_result(settlement, has_lease=has_lease)
         for settlement in settlements:
             key, group = get_lease_key(settlement.lease), self.get_leased_group(settlement.lease)
             if key in seen or not group:
@@ -167,14 +171,21 @@ class DeliveryModel(State):
                 results.append(("ok", len(group.messages)))
         return results
 
-    def _store_result(self, settlement: Settlement) -> None:
+    def _store_result(self, settlement: Settlement, *, has_lease: bool) -> None:
         lease, result = settlement.lease, settlement.result
         group = self.groups.get(get_lease_key(lease))
         if not (result and group and group.head.id == lease.id):
             return
         task_id = result.lease.id
+        if task_id in self.cancelled_tasks and not has_lease:
+            return
         if any(message.id == task_id for message in group.messages):
-            self.results[task_id] = max(lease.token, self.results.get(task_id, 0))
+            if lease.token < self.results.get(task_id, 0):
+                return
+            self.results[task_id] = lease.token
+            unfinished_ids = [message.id for message in (lease, *lease.rest)][settlement.done :]
+            is_declined = settlement.outcome == "decline" and unfinished_ids[0] == task_id
+            self.has_succeeded[task_id] = not is_declined
 
     def _apply_settlement(self, group: Group, settlement: Settlement) -> None:
         outcome, _, value, error, done, topic, *_ = settlement
@@ -227,7 +238,8 @@ class DeliveryModel(State):
         if settlement.is_cancel and task_id in self.cancelled_tasks:
             self.prevented_tasks.add(task_id)
         self._count_settlement(settlement)
-        self.counts[COUNTERS[settlement.outcome]] -= 1
+        if settlement.outcome in COUNTERS:  # A dead letter is only counted when it is stored.
+            self.counts[COUNTERS[settlement.outcome]] -= 1
         self.counts["cancelled"] += 1
         # The cancelled message is gone, so it needs no isolation.
         self._update_isolation(group.key, settlement, isolates=False)

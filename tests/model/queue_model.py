@@ -88,7 +88,7 @@ class QueueModel(DeliveryModel):
         """Remove a message that no lease covers, or else mark a task so that it can't run again."""
         groups = self.with_subgroups(message.group)
         group = next((group for group in groups if message in group.messages), None)
-        if message.id in self.results or not (group or message.id in self.scheduled):
+        if self.has_succeeded.get(message.id) or not (group or message.id in self.scheduled):
             return "gone"
         if group and group.lease and message in group.messages[: group.lease.size]:
             if is_task and may_stop:

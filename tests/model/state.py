@@ -209,6 +209,8 @@ class State:
     dedup: dict[str, tuple[str, str]] = field(default_factory=dict)
     dead: list[DeadLetter] = field(default_factory=list)
     removed_ids: set[str] = field(default_factory=set)
+    has_succeeded: dict[str, bool] = field(default_factory=dict)
+    """Whether each of `results` is a success rather than an expected error."""
     cancelled_tasks: set[str] = field(default_factory=set)
     """The tasks that `cancel_message` has removed or asked to stop. None is ever claimed again."""
     prevented_tasks: set[str] = field(default_factory=set)
