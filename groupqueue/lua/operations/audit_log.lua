@@ -8,9 +8,9 @@
 -- ARGV[5] is_message  0 | 1    whether the target is a message's id
 -- ARGV[6] since_ms    integer  ignore older entries
 -- Reply {next cursor or "", {{entry id, {field, value, …}}, …}}
--- Invariants: read-only. A call scans at most 300 entries, and stops after about 250 KB.
+-- Invariants: read-only. A call scans at most 200 entries, and stops after about 250 KB.
 --@include open_shard
-local MAX_SEARCHED = 300
+local MAX_SEARCHED = 200
 local MAX_BYTES = 250000
 local CHUNK_SIZE = 20 -- An entry's `groups` can have 12 KB.
 
