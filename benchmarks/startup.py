@@ -9,17 +9,18 @@ import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
+from importlib import metadata
 from pathlib import Path
 
 from benchmarks import report
 from benchmarks.peers.catalogue import OURS
 from benchmarks.peers.environments import prepare
 from benchmarks.server import Server, running_server
-from benchmarks.workloads.contenders import CELERY, CONTENDERS, PROCRASTINATE
+from benchmarks.workloads.contenders import CELERY, CONTENDERS, PROCRASTINATE, SHARED
 from support import stock_site
 from support.stock_site import GROUPQUEUE, NO_QUEUE, Installation, StockSite
 
-ROUNDS = 5
+ROUNDS = 10
 PEERS = {
     CELERY: Installation(
         """
@@ -35,6 +36,8 @@ app.autodiscover_tasks()
         "from procrastinate.contrib.django import app\n@app.task\ndef work(number): pass",
     ),
 }
+# What the README installs. With the tests' packages, redis-py would also import OpenTelemetry.
+README_PACKAGES = ("redis", "uuid-utils", "django-tasks", "cronsim")
 STAGES = {"check": stock_site.CHECK, "web": stock_site.WEB, "first_task": stock_site.FIRST_TASK}
 WORKER_COLUMNS = {
     "seconds": "Until the first claim (s)",
@@ -51,7 +54,9 @@ def main() -> int:
     """Measure each site in several rounds, print the tables and write a report."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.startup", description=__doc__)
     report.add_options(parser, "startup", rounds=False)
-    parser.add_argument("--no-peers", action="store_true", help="only measure groupqueue")
+    parser.add_argument(
+        "--no-peers", action="store_true", help="only measure groupqueue, and install nothing"
+    )
     parser.add_argument("--against", type=Path, help="another checkout to measure as well")
     options = parser.parse_args()
     with running_server() as server, tempfile.TemporaryDirectory() as folder:
@@ -113,10 +118,15 @@ def _create_sites(
     folder: Path, server: Server, options: argparse.Namespace
 ) -> Iterator[tuple[str, tuple[StockSite, StockSite]]]:
     """Yield each queue's site, and a site without a queue that uses the same interpreter."""
-    queues = [(OURS, GROUPQUEUE, sys.executable, stock_site.ROOT)]
-    if options.against:
-        queues.append((f"{OURS}, other", GROUPQUEUE, sys.executable, options.against.resolve()))
     peers = {peer.name: peer for peer in CONTENDERS}
+    python = sys.executable
+    if not options.no_peers:
+        packages = (*SHARED, *(f"{name}=={metadata.version(name)}" for name in README_PACKAGES))
+        ours = peers[OURS]._replace(program="startup", language="python", requirements=packages)
+        python = prepare(ours).command[0]
+    queues = [(OURS, GROUPQUEUE, python, stock_site.ROOT)]
+    if options.against:
+        queues.append((f"{OURS}, other", GROUPQUEUE, python, options.against.resolve()))
     for name, installation in () if options.no_peers else PEERS.items():
         queues.append((name, installation, prepare(peers[name]).command[0], stock_site.ROOT))
     for index, (name, installation, python, checkout) in enumerate(queues):
