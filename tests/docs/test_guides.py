@@ -51,7 +51,7 @@ def test_opening_tasks_work_with_the_production_settings(project: Project):
         (project.directory / app / "__init__.py").touch()
     (project.directory / "test_guides.py").write_text((EXAMPLES / "guides.py").read_text())
 
-    assert project.run_tests() == 10
+    assert project.run_tests() == 11
 
 
 @pytest.mark.long

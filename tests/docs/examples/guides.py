@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
-from delays.tasks import schedule_reminder
+from delays.tasks import remind_soon, schedule_reminder
 from django.contrib.auth.models import User
 from django.core.management import call_command
 from django.db import transaction
@@ -79,6 +79,16 @@ def test_task_is_saved_with_its_transaction(mailoutbox):
     run_until_empty()
 
     assert [mail.to for mail in mailoutbox] == [["ada@example.com"]]
+
+
+def test_task_is_delayed_by_ten_minutes():
+    earliest = timezone.now() + timedelta(minutes=10)
+
+    result = remind_soon(SimpleNamespace(pk=7))
+
+    assert earliest <= result.task.run_after <= timezone.now() + timedelta(minutes=10)
+    assert run_until_empty().processed == 0
+    assert run_until_empty(advance_parked=True).processed == 1
 
 
 def test_delayed_task_waits_and_can_be_rescheduled_or_cancelled():
