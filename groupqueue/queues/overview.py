@@ -5,7 +5,12 @@ from __future__ import annotations
 from groupqueue.core.calls import Flow
 from groupqueue.core.inspection.cross_shard_pagination import read_held
 from groupqueue.core.inspection.group_ranking import Order, RankedGroups, rank_groups
-from groupqueue.core.inspection.search import SearchResult, find_in_queue, find_similar_groups
+from groupqueue.core.inspection.search import (
+    LONG_PAGES,
+    SearchResult,
+    find_in_queue,
+    find_similar_groups,
+)
 from groupqueue.core.inspection.snapshot import GroupView, HeldGroups, Snapshot
 from groupqueue.core.inspection.snapshot_merging import read_snapshot
 from groupqueue.core.inspection.topic_backlog import TopicBacklog, estimate_backlog
@@ -153,7 +158,7 @@ class OverviewMixin(BaseQueue):
         """Async version of `errors`."""
         return (await self.arun(read_errors(self.shards, self._skipped))).overview
 
-    def find(self, text: str, *, limit: int = 20, max_calls: int = 24) -> SearchResult:
+    def find(self, text: str, *, limit: int = 20, max_calls: int = 8) -> SearchResult:
         """Search for groups by name and for messages by id.
 
         Args:
@@ -171,7 +176,7 @@ class OverviewMixin(BaseQueue):
         """
         return self.run(self._find(text, limit, max_calls))
 
-    async def afind(self, text: str, *, limit: int = 20, max_calls: int = 24) -> SearchResult:
+    async def afind(self, text: str, *, limit: int = 20, max_calls: int = 8) -> SearchResult:
         """Async version of `find`."""
         return await self.arun(self._find(text, limit, max_calls))
 
@@ -200,4 +205,4 @@ class OverviewMixin(BaseQueue):
 
     def _find(self, text: str, limit: int, max_calls: int) -> Flow[SearchResult]:
         text, limit = validate_group(text), validate_page_size(limit)
-        return find_in_queue(self.shards, text, limit, max_calls, self._skipped)
+        return find_in_queue(self.shards, text, limit, max_calls, self._skipped, sizes=LONG_PAGES)

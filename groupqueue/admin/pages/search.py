@@ -31,7 +31,12 @@ from groupqueue.admin.payload_display import call_cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.inspection.inactive_message_search import Query
-from groupqueue.core.inspection.search import MessageLocation, SearchResult, find_in_group
+from groupqueue.core.inspection.search import (
+    MessageLocation,
+    SearchResult,
+    find_in_group,
+    find_in_queue,
+)
 from groupqueue.core.inspection.stored_messages import StoredMessage
 from groupqueue.core.message_validation import validate_group
 from groupqueue.core.text_formatting import printable
@@ -84,7 +89,10 @@ def _search_queue(text: str, context: PageContext, *, is_selected: bool) -> _Que
     with queue._share_connection():
         query = Query(text, MAX_RESULTS, is_search=True, max_calls=max_calls // 2)
         related = find_related(queue, query)
-        result = queue.find(text, limit=MAX_RESULTS, max_calls=max_calls - related.calls)
+        calls_left = max_calls - related.calls
+        result = queue.run(
+            find_in_queue(queue.shards, text, MAX_RESULTS, calls_left, queue.skipped)
+        )
         is_id_listed = text in related.ids or any(item.id == text for item in result.messages)
         # A direct lookup may still find a message that these scans missed.
         details = None if is_id_listed else find_by_id(queue, text)

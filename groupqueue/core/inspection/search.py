@@ -27,11 +27,7 @@ from groupqueue.core.shard_router import Shards
 LocationKind = Literal["head", "waiting", "started", "scheduled", "dead"]
 
 MAX_CALLS = 24
-# Pages of these sizes block the server for about 5 ms. Redis matches names natively, but finding a
-# message means reading one list per group.
-NAMES_PER_CALL = 8000
 FIRST_PAGE_SIZE = 2000  # Smaller, in case every name matches.
-MESSAGES_PER_CALL = 400
 GROUP_MESSAGES_PER_CALL = 4000
 # Page sizes are divided between shards so that sharding doesn't slow down a search.
 MIN_PAGE_SIZE = 200
@@ -41,6 +37,20 @@ MAX_SUGGESTIONS = 5
 _ID_PREFIX = re.compile(r"01[0-9a-f]{6,30}")
 _ID_SUFFIX = re.compile(r"[0-9a-f]{8,31}")
 _TIMESTAMP_DIGITS = 12
+
+
+class PageSizes(NamedTuple):
+    """How many groups one call scans."""
+
+    names: int
+    messages: int
+    """Redis matches names natively, but finding a message means reading one list per group."""
+
+
+SHORT_PAGES = PageSizes(names=8000, messages=400)
+"""These block the server for about 5 ms."""
+LONG_PAGES = PageSizes(names=20_000, messages=2000)
+"""For `Queue.find()`, whose callers choose what it covers with a number of calls."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,13 +105,16 @@ def find_in_queue(
     limit: int,
     max_calls: int = MAX_CALLS,
     skipped: SkippedShards | None = None,
+    *,
+    sizes: PageSizes = SHORT_PAGES,
 ) -> Flow[SearchResult]:
     """Search all shards for groups and messages, making at most `max_calls` calls per shard."""
-    by_shard = yield from read_shards(
-        shards,
-        lambda prefix: find(prefix, query, limit, max_calls, shards.layout.in_use),
-        skipped,
-    )
+
+    def search_shard(prefix: str) -> Flow[SearchResult]:
+        shares = PageSizes(*(max(size // shards.layout.in_use, MIN_PAGE_SIZE) for size in sizes))
+        return find(prefix, query, limit, max_calls, shares)
+
+    by_shard = yield from read_shards(shards, search_shard, skipped)
     results = by_shard.values()
     groups = [view for result in results for view in result.groups]
     messages = [
@@ -121,10 +134,10 @@ def find_in_queue(
 
 
 def find(
-    prefix: str, query: str, limit: int, max_calls: int = MAX_CALLS, shards: int = 1
+    prefix: str, query: str, limit: int, max_calls: int = MAX_CALLS, sizes: PageSizes = SHORT_PAGES
 ) -> Flow[SearchResult]:
     """Search one shard for up to `limit` groups and `limit` messages."""
-    search = _Search(prefix, query, limit, max_calls, shards)
+    search = _Search(prefix, query, limit, max_calls, sizes)
     if search.may_be_message_id:
         # Start with the most likely locations.
         for source in ("moment", "attempts"):
@@ -190,13 +203,15 @@ def find_similar_groups(
 class _Search:
     """The results and progress of a search in one shard."""
 
-    def __init__(self, prefix: str, query: str, limit: int, max_calls: int, shards: int) -> None:
+    def __init__(
+        self, prefix: str, query: str, limit: int, max_calls: int, sizes: PageSizes
+    ) -> None:
         self.may_be_message_id = _ID_PREFIX.fullmatch(query) is not None
         self.messages: dict[tuple[str, str], MessageLocation] = {}
         self._prefix = prefix
         self._query = query
         self._limit = limit
-        self._shards = shards
+        self._sizes = sizes
         self.groups: dict[str, GroupView] = {}
         self._calls_left = max_calls
         self._names_seen = self._groups_seen = 0
@@ -221,7 +236,7 @@ class _Search:
             cursor, seen, count = (
                 next_cursor.decode(),
                 min(names, seen + count),
-                self._page_size(NAMES_PER_CALL),
+                self._sizes.names,
             )
             self._names_seen = max(self._names_seen, seen)
             self._is_complete = self._is_complete and not omitted
@@ -247,7 +262,7 @@ class _Search:
                 self._prefix,
                 source,
                 cursor,
-                self._page_size(MESSAGES_PER_CALL),
+                self._sizes.messages,
                 message_id=self._query,
                 since_ms=since_ms,
             )
@@ -272,9 +287,6 @@ class _Search:
             self._is_complete and not any(self._cursors.values()),
         )
         return _best_matches(result, self._query, self._limit)
-
-    def _page_size(self, per_call: int) -> int:
-        return max(per_call // self._shards, min(per_call, MIN_PAGE_SIZE))
 
 
 def _best_matches(result: SearchResult, query: str, limit: int) -> SearchResult:
