@@ -14,7 +14,7 @@ from groupqueue import Reject, Snooze, get_queue, signals
 from groupqueue.core import calls
 from groupqueue.core.settlements import Settlement
 from groupqueue.exceptions import TaskCancelled
-from groupqueue.tasks import cancel
+from groupqueue.tasks import cancel, raise_if_cancelled
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.tasks import running
@@ -200,3 +200,16 @@ def test_operator_can_stop_a_task_that_has_no_record(define: Define) -> None:
 
     document = run_cli("message", result.id, "--json").document
     assert document["asked_to_stop_at"]
+
+
+@pytest.mark.parametrize("end", [raise_if_cancelled, lambda: 1 / 0])
+def test_followed_task_is_cancelled_without_a_history(
+    define: Define, settings: Any, end: Any
+) -> None:
+    set_options(settings, HISTORY=None)
+    result = define_job(define, lambda: cancel(result) or end()).enqueue()
+    assert get_queue().message_status(GROUP, result.id).state == "waiting"
+
+    run_until_empty()
+
+    assert get_queue().message_status(GROUP, result.id).state == "cancelled"

@@ -211,13 +211,19 @@ end
 
 --@define settle_cancelled
 -- Remove a cancelled head instead of applying the settlement's outcome.
+--@include try_read
+--@include write_receipts
 --@include record_removed
 --@include record_cancelled
 local function settle_cancelled(shard, settlement, head)
   settlement.outcome = "cancel"
-  -- A worker that knows of the cancellation has sent the history entry.
+  -- A worker that knows of the cancellation has sent the history entry, which leaves only the receipt.
   settlement.is_recorded = settlement.release_kind ~= "cancel"
-  if settlement.is_recorded then record_removed(shard, settlement.group, { head }, "cancelled") end
+  if settlement.is_recorded then
+    record_removed(shard, settlement.group, { head }, "cancelled")
+  elseif try_read("GET", shard.prefix .. ":watched") then
+    write_receipts(shard, { head }, "cancelled")
+  end
   record_cancelled(shard, settlement.group, head, settlement.has_stopped and "stopped" or "ended")
   redis.call("LPOP", settlement.list)
   return 1, settlement.now
