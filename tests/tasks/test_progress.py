@@ -61,7 +61,8 @@ def test_tight_loop_sends_only_its_last_report(
     run_until_empty(raise_errors=False)
 
     result.refresh()
-    assert (result.status, len(reports)) == (status, 1)
+    cancellation_checks = 1 if status == "FAILED" else 0  # They use the same script.
+    assert (result.status, len(reports)) == (status, 1 + cancellation_checks)
     assert get_progress(result) == Progress(5000, 5000, "row 4999")
     assert async_to_sync(aget_progress)(result.id) == get_progress(result)
 

@@ -165,7 +165,7 @@ def stat(shard: Shard, name: str) -> int:
 
 def leftover_keys(shard: Shard) -> set[str]:
     """Return the keys that are neither permanent nor set to expire."""
-    prefixes = ("publisher:", "stats:", "deep", "receipt:", "watched")
+    prefixes = ("publisher:", "stats:", "deep", "receipt:", "watched", "streak:")
     expiring = {name for name in shard.names() if name.startswith(prefixes)}
     assert all(shard.redis.pttl(shard.named(name)) > 0 for name in expiring)
     return shard.names() - expiring - PERMANENT_KEYS
