@@ -167,7 +167,8 @@ def leftover_keys(shard: Shard) -> set[str]:
     """Return the keys that are neither permanent nor set to expire."""
     prefixes = ("publisher:", "stats:", "deep", "receipt:", "watched", "streak:")
     expiring = {name for name in shard.names() if name.startswith(prefixes)}
-    assert all(shard.redis.pttl(shard.named(name)) > 0 for name in expiring)
+    for name in expiring:  # A subgroup's name isn't UTF-8.
+        assert shard.redis.pttl(shard.named(name).encode(errors="surrogateescape")) > 0
     return shard.names() - expiring - PERMANENT_KEYS
 
 
