@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
+from django.core.exceptions import ImproperlyConfigured
 from django.db import Error
+from django.utils.crypto import salted_hmac
 from django.utils.translation import gettext as _
 
 from groupqueue import conf
@@ -295,7 +297,13 @@ def _check_handler(message: EditableMessage, queue: str) -> str:
 
 
 def _get_digest(body: bytes) -> str:
-    return hashlib.sha256(body).hexdigest()[:16]
+    """Return a keyed digest, so that readers of the audit log can't test guesses of a payload."""
+    sign = partial(salted_hmac, "groupqueue.edit", body, algorithm="sha256")
+    try:
+        signature = sign()
+    except ImproperlyConfigured:  # A project without SECRET_KEY has no admin either.
+        signature = sign(secret="")
+    return signature.hexdigest()[:16]
 
 
 def _reject(outcome: str, group: str) -> ActionResult:

@@ -151,3 +151,14 @@ def test_redacted_payload_cannot_be_edited(settings: Any, admin_client: Client) 
         assert ("diff" in review.texts) == (outcome == "ok")
         result = run_cli("edit", "g", "--set", "note=x", "--yes", "--json")
         assert result.document["outcome"] == outcome
+
+
+def test_logged_digests_cannot_be_computed_without_the_secret_key(settings: Any) -> None:
+    halt()
+    digests = set()
+
+    for key in ("one key", "another key", ""):
+        settings.SECRET_KEY = key
+        digests.add(run_cli("edit", "g", "--json").document["digest"])
+
+    assert len(digests) == 3
