@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import re
 import traceback
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
 
 from groupqueue.core.exception_chains import (
     get_cause,
@@ -13,12 +16,14 @@ from groupqueue.core.exception_chains import (
     get_traceback,
 )
 from groupqueue.core.validators import validate_string
-from groupqueue.exceptions import Retry
+from groupqueue.exceptions import HandlerTimeout, Retry
 
 MAX_CHAINED_ERRORS = 5
 MAX_ERROR_CHARACTERS = 1000
 # Includes the Unicode line and paragraph separators.
 _CONTROL_CHARACTERS = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]+")
+# In an exception group, the margin before each line adds one more space.
+_FRAME_START = re.compile(r'(?:(?<=  )|(?<=^ ))(?=File ")', re.MULTILINE)
 
 
 def printable(text: str) -> str:
@@ -77,3 +82,47 @@ def format_traceback(error: BaseException, limit: int | None = None) -> str:
     except BaseException:  # The traceback module reads attributes that a class can override.
         frames = "".join(traceback.format_tb(get_traceback(error), limit))
         return f"Traceback (most recent call last):\n{frames}{format_error(error)}\n"
+
+
+def format_stored_traceback(error: BaseException, limit: int) -> str:
+    """Format a traceback in which an exception's message can't be mistaken for a frame.
+
+    The last frame is the error's origin, which is shown even to users who can't see messages. A
+    message can contain frames too, such as those of a subprocess, so they are marked with ">".
+    """
+    if isinstance(error, HandlerTimeout):  # Its note has the stack where the handler hung.
+        return format_traceback(error, limit)
+    try:
+        return format_with_messages(error, _quote_message, limit)
+    except BaseException:  # See format_traceback().
+        frames = "".join(traceback.format_tb(get_traceback(error), limit))
+        return f"Traceback (most recent call last):\n{frames}{_quote_frames(format_error(error))}\n"
+
+
+def format_with_messages(
+    error: BaseException, format_message: Callable[..., Iterator[str]], limit: int | None = None
+) -> str:
+    """Format a traceback, using a replacement for `TracebackException.format_exception_only()`."""
+    root = traceback.TracebackException.from_exception(error, limit=limit, compact=True)
+    pending = [root]
+    while pending:
+        summary = pending.pop()
+        # Override the method on each instance. A subclass wouldn't work, because Python creates
+        # plain TracebackExceptions for causes and for the members of exception groups.
+        summary.format_exception_only = partial(format_message, summary)  # type: ignore[assignment, method-assign]
+        if summary.__cause__:
+            pending.append(summary.__cause__)
+        if summary.__context__:
+            pending.append(summary.__context__)
+        if summary.exceptions:
+            pending.extend(summary.exceptions)
+    return "".join(root.format())
+
+
+def _quote_message(summary: traceback.TracebackException, **options: Any) -> Iterator[str]:
+    lines = traceback.TracebackException.format_exception_only(summary, **options)
+    return map(_quote_frames, lines)
+
+
+def _quote_frames(text: str) -> str:
+    return _FRAME_START.sub("> ", text)

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
-from functools import partial
 from traceback import TracebackException, format_tb
 from typing import Any
 
 from groupqueue.core.exception_chains import get_traceback
-from groupqueue.core.text_formatting import format_error, printable
+from groupqueue.core.text_formatting import format_error, format_with_messages, printable
 
 # The task frameworks log the exceptions of failed tasks themselves.
 LOGGERS = ("groupqueue", "groupqueue.worker", "django.tasks", "django_tasks")
@@ -48,20 +47,7 @@ def escape_record(record: logging.LogRecord) -> bool:
 
 def _format_traceback(error: BaseException) -> str:
     """Format a traceback as Python does, but with each exception's message escaped."""
-    root = TracebackException.from_exception(error, compact=True)
-    pending = [root]
-    while pending:
-        summary = pending.pop()
-        # Override the method on each instance. A subclass wouldn't work, because Python creates
-        # plain TracebackExceptions for causes and for the members of exception groups.
-        summary.format_exception_only = partial(_format_message, summary)  # type: ignore[assignment, method-assign]
-        if summary.__cause__:
-            pending.append(summary.__cause__)
-        if summary.__context__:
-            pending.append(summary.__context__)
-        if summary.exceptions:
-            pending.extend(summary.exceptions)
-    text = "".join(root.format()).removesuffix("\n")
+    text = format_with_messages(error, _format_message).removesuffix("\n")
     return "\n".join(printable(line) for line in text.split("\n"))
 
 

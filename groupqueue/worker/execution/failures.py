@@ -35,7 +35,7 @@ from groupqueue.core.generated_groups import is_generated
 from groupqueue.core.messages import Lease
 from groupqueue.core.retries import UNLIMITED_ATTEMPTS, RetryPolicy
 from groupqueue.core.settlements import Settlement
-from groupqueue.core.text_formatting import format_error, format_traceback
+from groupqueue.core.text_formatting import format_error, format_stored_traceback
 from groupqueue.database import failover, pending_migrations
 from groupqueue.exceptions import (
     HandlerTimeout,
@@ -166,7 +166,9 @@ def timeout_settlement(
         )
     else:
         settlement = Settlement.crash(lease, _get_backoff_seconds(policy, crashes), text)
-    return settlement.with_details(handler.label, format_traceback(error, -MAX_TRACEBACK_FRAMES))
+    return settlement.with_details(
+        handler.label, format_stored_traceback(error, -MAX_TRACEBACK_FRAMES)
+    )
 
 
 def _get_cancelled_result(
@@ -322,7 +324,7 @@ def _decide(call: HandlerCall, lease: Lease, error: BaseException, seconds: floa
         settlement = Settlement.retry(
             lease, decision.delay_seconds, text, is_outage=counts_as_outage
         )
-    return settlement.with_details(label, format_traceback(error, -MAX_TRACEBACK_FRAMES))
+    return settlement.with_details(label, format_stored_traceback(error, -MAX_TRACEBACK_FRAMES))
 
 
 def _limit_backoff_for_migration(policy: RetryPolicy) -> RetryPolicy:
