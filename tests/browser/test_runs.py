@@ -39,6 +39,7 @@ def test_hung_task_is_cancelled_and_released(sign_in: SignIn) -> None:
 
     expect(page.get_by_text("The task was asked to stop")).to_be_visible()
     expect(page.get_by_text("ends it in about")).to_be_visible()
+    expect(page.locator("#attempts")).to_contain_text("running")
     expect(page.locator("#log")).to_contain_text("The warehouse is down")
     assert page.evaluate(FIND_CLIPPED) == []
 

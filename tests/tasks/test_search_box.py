@@ -239,3 +239,7 @@ def test_text_matches_however_it_is_stored(
     run_until_empty(raise_errors=False)
 
     assert find(admin_client, text).tables.keys() >= {"payloads-default", "runs-default"}
+
+
+def test_long_text_is_rejected(admin_client: Client) -> None:
+    assert "The search text must be 1 to 512 bytes" in find(admin_client, "x" * 513).html

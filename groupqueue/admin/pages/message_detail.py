@@ -215,7 +215,7 @@ def _outcome_blocks(details: MessageDetails, context: PageContext) -> Iterator[B
         caption = _("Traceback")
         yield from traceback_blocks(traceback, details.name, block_id="traceback", caption=caption)
     if attempts:
-        yield from _attempt_blocks(attempts, details.name)
+        yield from _attempt_blocks(attempts, details.name, is_running=details.state == "running")
 
 
 def _result_block(details: MessageDetails, context: PageContext) -> Text:
@@ -228,7 +228,7 @@ def _result_block(details: MessageDetails, context: PageContext) -> Text:
     return Text(id="result", caption=_("Return value"), text=text)
 
 
-def _attempt_blocks(attempts: Sequence[TaskAttempt], name: str) -> list[Block]:
+def _attempt_blocks(attempts: Sequence[TaskAttempt], name: str, *, is_running: bool) -> list[Block]:
     """Return the last attempt's traceback, a table of the attempts, and the other tracebacks."""
     rows = []
     tracebacks: dict[str, list[Text]] = {}  # Attempts with the same traceback share its blocks.
@@ -239,7 +239,8 @@ def _attempt_blocks(attempts: Sequence[TaskAttempt], name: str) -> list[Block]:
             block_id = f"traceback-{number}"
             tracebacks[text] = traceback_blocks(text, name, block_id=block_id, caption=caption)
         traceback_link = f"#{tracebacks[text][0].id}" if text else ""
-        rows.append(_attempt_row(number, attempt, traceback_link))
+        is_current = is_running and number == len(attempts)
+        rows.append(_attempt_row(number, attempt, traceback_link, is_current=is_current))
     columns = (
         numeric(_("Attempt")),
         Column(_("Started")),
@@ -253,12 +254,14 @@ def _attempt_blocks(attempts: Sequence[TaskAttempt], name: str) -> list[Block]:
     return [*last, table, *chain.from_iterable(tracebacks.values())]
 
 
-def _attempt_row(number: int, attempt: TaskAttempt, traceback_link: str) -> Row:
+def _attempt_row(
+    number: int, attempt: TaskAttempt, traceback_link: str, *, is_current: bool
+) -> Row:
     outcomes = {
         "succeeded": _("succeeded"),
         "declined": _("declined"),
         "failed": _("failed"),
-        "": _("not recorded"),
+        "": _("running") if is_current else _("not recorded"),
     }
     seconds = 0.0
     if attempt.started_at and attempt.ended_at:

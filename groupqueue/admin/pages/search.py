@@ -38,8 +38,9 @@ from groupqueue.core.inspection.search import (
     find_in_queue,
 )
 from groupqueue.core.inspection.stored_messages import StoredMessage
-from groupqueue.core.message_validation import validate_group
+from groupqueue.core.messages import MAX_GROUP_BYTES
 from groupqueue.core.text_formatting import printable
+from groupqueue.core.validators import validate_utf8
 from groupqueue.exceptions import GroupQueueError
 
 MAX_RESULTS = 20
@@ -59,7 +60,7 @@ def get_blocks(context: PageContext) -> list[Block]:
     text = strip_ellipsis(context.params["text"].strip())
     if not text:
         return [Notice(text=_("Enter a message id, or part of a group, task or topic name."))]
-    validate_group(text)
+    validate_utf8(_("The search text"), text, MAX_GROUP_BYTES)
     other_queues = [name for name in conf.configured_queues() if name != context.queue_name]
     blocks: list[Block] = []
     gaps: dict[str, list[Gap]] = {}
