@@ -23,7 +23,7 @@ import redis
 import redis.asyncio
 from django.db import connections
 
-from groupqueue import conf
+from groupqueue import conf, registry
 from groupqueue.transport import redaction
 from groupqueue.worker import tasks as worker_tasks
 from support.servers import (
@@ -216,6 +216,12 @@ def _forget_once_tasks() -> None:
 def _install_tasks() -> None:
     """Let tests run tasks with parts of a worker, whichever tests have run before them."""
     worker_tasks.install()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _silence_unknown_topics() -> None:
+    """Turn off a warning that is logged once per process, and so in whichever test comes first."""
+    registry.MAX_WARNED_TOPICS = 0
 
 
 @pytest.fixture(autouse=True)

@@ -86,6 +86,7 @@ def test_publish_outside_transaction_sends_immediately(recorder: Recorder) -> No
 def test_publishing_to_topic_without_handler_logs_one_warning(
     recorder: Recorder, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
+    monkeypatch.setattr(registry, "MAX_WARNED_TOPICS", 10)  # See conftest.py.
     monkeypatch.setattr(registry, "_warned_topics", set())
     monkeypatch.setattr(registry, "_handlers", {"orders.paid": print})
     for topic in ("orders.piad", "orders.paid", "orders.piad"):

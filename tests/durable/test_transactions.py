@@ -295,12 +295,24 @@ def test_signal_during_the_commit_is_not_turned_into_a_database_error(block) -> 
     [(pid,)] = run("SELECT pg_backend_pid()")
     stalled = f"SELECT 1 FROM pg_stat_activity WHERE pid = {pid} AND wait_event = 'PgSleep'"
 
+    interrupted = threading.Event()
+
+    def handle_signal(_number: int, frame: Any) -> None:
+        # psycopg only cleans up after an interrupt that arrives while it waits for the server.
+        if frame.f_code.co_name.startswith("wait") and not interrupted.is_set():
+            interrupted.set()
+            raise KeyboardInterrupt
+
+    def send_signal() -> bool:
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+        return interrupted.wait(1)  # Each signal restarts psycopg's poll, which delays the handler.
+
     def interrupt(cursor: Any) -> None:
         wait_until(lambda: cursor.execute(stalled).fetchall(), "the commit to start")
-        signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+        wait_until(send_signal, "the commit to be interrupted")
 
     with other_session() as other, contextlib.ExitStack() as stack:
-        previous = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+        previous = signal.signal(signal.SIGUSR1, handle_signal)
         stack.callback(signal.signal, signal.SIGUSR1, previous)
         thread = threading.Thread(target=interrupt, args=[other.cursor])
         stack.callback(thread.join)

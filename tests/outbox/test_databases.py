@@ -120,9 +120,7 @@ def test_messages_are_queued_in_commit_order_without_blocking_other_transactions
         publish("t", "open", group="a")
         with ThreadPoolExecutor(4) as pool:
             list(pool.map(work, range(4)))
-        # The unknown-topic warning is logged once per process, possibly here.
-        actions = {vars(record).get("action") for record in caplog.records}
-        assert actions <= {"unknown_topic_published"}
+        assert caplog.records == []
         sent = {group: _payloads(group) for group in groups}
         assert OutgoingMessage.objects.count() == 1
 
