@@ -29,7 +29,16 @@ from tests.management.conftest import run_cli
 pytestmark = fuzz_timeout
 
 PERMANENT_KEYS = {"backlog", "dead", "fence", "log", "meta", "stats", "wake"}
-EXPIRING_PREFIXES = ("dedup:", "publisher:", "receipt:", "redriven:", "stats:", "watched", "work:")
+EXPIRING_PREFIXES = (
+    "dedup:",
+    "publisher:",
+    "receipt:",
+    "redriven:",
+    "stats:",
+    "streak:",
+    "watched",
+    "work:",
+)
 EDGE_CASES = (
     "\0", "\ud7ff", "\U0010ffff", "{a}:{b}", "..", "%00%2F", " ", "\r\n", "-", "é" * 256, "g" * 512,
 )  # fmt: skip
