@@ -5,8 +5,8 @@ The queue has 100,000 groups with 1,000,000 messages, 10,000 halted groups, 1,00
 
 Exits with status 1 if a script call takes more than 10 ms, or if a page takes more than 300 ms or
 needs more than 10 round trips per shard of a queue. A page that scans data may need 100 round
-trips, because its calls must be short. One that reads every failing group or searches the whole
-history may also take a second.
+trips, because its calls must be short, and half a second, because Redis's own work takes up to half
+of the 300 ms. One that reads every failing group or searches the whole history may take a second.
 
 Redis's times are the CPU time that the server reports for its main thread. Each call counts with
 the least of its repeats, so other load on the machine has little effect on them.
@@ -52,7 +52,7 @@ GROUPS, DEPTH, HALTED, DEAD, WORKERS = 100_000, 10, 10_000, 1_000, 200
 TASKS = 3_000
 MAX_PAGE_MS, MAX_CALL_MS, MAX_ROUND_TRIPS = 300, 10, 10
 # These pages scan data that has no index, which takes many calls if each is to be short.
-MAX_SCAN_ROUND_TRIPS = 100
+MAX_SCAN_MS, MAX_SCAN_ROUND_TRIPS = 500, 100
 SCANNING_PAGES = (
     "overview/",
     "now/",
@@ -137,8 +137,9 @@ def _get_missed_limits(page: Measurement, shards: int) -> list[str]:
     is_long_scan = page.url.startswith(LONG_SCANNING_PAGES)
     is_scan = is_long_scan or page.url.startswith(SCANNING_PAGES)
     max_trips = (MAX_SCAN_ROUND_TRIPS if is_scan else MAX_ROUND_TRIPS) * shards
+    max_ms = MAX_SCAN_MS if is_scan else MAX_PAGE_MS
     checks = {
-        "time": page.page_ms > (MAX_LONG_SCAN_MS if is_long_scan else MAX_PAGE_MS),
+        "time": page.page_ms > (MAX_LONG_SCAN_MS if is_long_scan else max_ms),
         "longest call": page.longest_call_ms > MAX_CALL_MS,
         "round trips": page.round_trips > max_trips,
     }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import operator
 import statistics
 import sys
 import tempfile
@@ -86,16 +87,16 @@ def count_modules(server: Server) -> dict[str, float]:
 
 
 def format_sites(results: Mapping[str, Figures]) -> str:
-    """Format what each queue adds to a site. Noise only adds time, so the least time is used."""
+    """Format what each queue adds to a site. Each round is compared with its own plain site."""
     rows = [["Queue", "Process", "CPU (s)", "Added CPU (s)", "Added memory (MB)", "Added modules"]]
     labels = {"check": "`check`", "web": "Web, started", "first_task": "Web, first task sent"}
     for stage, label in labels.items():
         for name, figures in results.items():
             if seconds := figures.get(f"{stage}_seconds"):
-                added_seconds = min(seconds) - min(figures[f"{stage}_plain_seconds"])
+                added_seconds = list(map(operator.sub, seconds, figures[f"{stage}_plain_seconds"]))
                 megabytes = report.format_median(figures[f"{stage}_added_megabytes"])
                 modules = report.format_median(figures[f"{stage}_added_modules"])
-                times = (f"{value:.3f}" for value in (min(seconds), added_seconds))
+                times = (f"{statistics.median(values):.2f}" for values in (seconds, added_seconds))
                 rows.append([name, label, *times, megabytes, modules])
     return report.format_markdown(rows)
 
@@ -106,9 +107,8 @@ def format_workers(results: Mapping[str, Figures]) -> str:
     for name, figures in results.items():
         if "worker_seconds" in figures:
             cells = (
-                f"{min(values):.2f}" if "seconds" in key else f"{statistics.median(values):.0f}"
+                f"{statistics.median(figures[f'worker_{key}']):.{2 if 'seconds' in key else 0}f}"
                 for key in WORKER_COLUMNS
-                for values in [figures[f"worker_{key}"]]
             )
             rows.append([name, *cells])
     return report.format_markdown(rows)
