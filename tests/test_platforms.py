@@ -68,7 +68,7 @@ def test_ci_runs_the_quick_tier_with_256_file_descriptors(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize(
-    "name", ["python3.14", ".pyenv/versions/3.14.1/bin/python3"], ids=["PATH", "pyenv"]
+    "name", ["python3.14", "pyenv/versions/3.14.1/bin/python3"], ids=["PATH", "pyenv"]
 )
 def test_bootstrap_finds_a_newer_python(tmp_path: Path, name: str) -> None:
     write_program(tmp_path / "python3", OLD_PYTHON + "exit 1")
@@ -101,6 +101,7 @@ def write_program(path: Path, source: str) -> None:
 def run_with_programs(folder: Path, *command: str | Path) -> subprocess.CompletedProcess[str]:
     """Run a command with `folder` as its home, its working directory and the start of its PATH."""
     environment = {"HOME": str(folder), "PATH": f"{folder}{os.pathsep}{os.environ['PATH']}"}
+    environment["PYENV_ROOT"] = str(folder / "pyenv")
     return subprocess.run(
         command, cwd=folder, env=environment, capture_output=True, text=True, check=False
     )
