@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import shlex
-
 from django.utils.formats import number_format
 from django.utils.translation import gettext as _
 
 from groupqueue.actions.declared_tasks import is_declared_task
 from groupqueue.common.time_formats import format_duration, format_time
+from groupqueue.core.command_lines import format_short_command
 from groupqueue.core.display_names import abbreviate_group, abbreviate_ungrouped
 from groupqueue.core.inspection.snapshot import Snapshot, UnhandledTopic
 from groupqueue.core.inspection.snoozes import SnoozeSummary
@@ -92,25 +91,8 @@ def describe_clock_rollback(snapshot: Snapshot) -> str:
 
 
 def format_command(queue: str, subcommand: str, name: str = "", *arguments: str) -> str:
-    """Format a `group_queues` command that can be pasted into a shell.
-
-    Args:
-        queue: Name of the queue.
-        subcommand: The subcommand and its options, which aren't quoted.
-        name: The group or topic that it applies to, if any.
-        *arguments: Further positional arguments.
-    """
-    words = ["group_queues", subcommand]
-    if queue != "default":
-        words.append(f"--queue={shlex.quote(queue)}")
-    if name.startswith("-"):
-        words.append("--")
-    if name:
-        # An escaped name would be a different name, and a backtick would seem to end the command.
-        can_be_pasted = printable(name) == name and "`" not in name
-        words.append(shlex.quote(name) if can_be_pasted else "NAME")
-    words += arguments
-    return f"`{' '.join(words)}`"
+    """Format a `group_queues` command for use in a sentence. See `format_command_line`."""
+    return f"`{format_short_command(queue, subcommand, name, *arguments)}`"
 
 
 def format_group(group: str, name: str = "", message_id: str = "") -> str:
