@@ -21,6 +21,7 @@ OTHER = frame("/srv/shop/tools.py", "wrapper")
 CAUSE = f"{START}{OTHER}{TASK}OSError\n\nThis caused:\n\n"
 
 
+@pytest.mark.parametrize("separator", ["/", "\\"], ids=["posix", "windows"])
 @pytest.mark.parametrize("margin", ["", "  | "])
 @pytest.mark.parametrize(
     ("full", "short"),
@@ -32,8 +33,10 @@ CAUSE = f"{START}{OTHER}{TASK}OSError\n\nThis caused:\n\n"
     ],
     ids=["task", "middleware", "handler", "chained"],
 )
-def test_traceback_starts_at_the_task(full: str, short: str, margin: str) -> None:
-    full, short = (textwrap.indent(text + ERROR, margin) for text in (full, short))
+def test_traceback_starts_at_the_task(full: str, short: str, margin: str, separator: str) -> None:
+    full, short = (
+        textwrap.indent(text + ERROR, margin).replace("/", separator) for text in (full, short)
+    )
 
     blocks = traceback_blocks(full, "shop.tasks.run", block_id="id", caption="")
 
