@@ -67,6 +67,16 @@ def test_ci_runs_the_quick_tier_with_256_file_descriptors(tmp_path: Path) -> Non
     assert "1 passed with 256 files" in result.stdout
 
 
+@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="this isn't a Git checkout")
+def test_checkout_with_autocrlf_keeps_line_feeds(tmp_path: Path) -> None:
+    names = ["Makefile", "scripts/bootstrap"]
+    command = ["git", "-c", "core.autocrlf=true", "checkout-index", f"--prefix={tmp_path}/"]
+
+    subprocess.run([*command, *names], cwd=ROOT, check=True)
+
+    assert [name for name in names if b"\r" in (tmp_path / name).read_bytes()] == []
+
+
 @pytest.mark.parametrize(
     "name", ["python3.14", "pyenv/versions/3.14.1/bin/python3"], ids=["PATH", "pyenv"]
 )
