@@ -21,6 +21,7 @@ PYTHON_VERSIONS = [
 SYSTEMS = {
     "Linux": {"sys_platform": "linux", "platform_machine": "x86_64"},
     "Intel Mac": {"sys_platform": "darwin", "platform_machine": "x86_64"},
+    "Windows": {"sys_platform": "win32", "platform_machine": "AMD64"},
 }
 
 
@@ -57,3 +58,12 @@ def test_only_intel_macs_keep_the_last_cryptography_with_a_wheel_for_them() -> N
 
     assert Version(read_pins(python, "Intel Mac")["cryptography"]).major == 48
     assert Version(read_pins(python, "Linux")["cryptography"]).major > 48
+
+
+@pytest.mark.parametrize(("python", "has_wheel"), [("3.11", True), ("3.14", True), ("3.15", False)])
+def test_embedded_extra_only_installs_lupa_from_a_wheel(python: str, has_wheel: bool) -> None:
+    requirements = parse_requirements(
+        PROJECT["optional-dependencies"]["embedded"], python, "Windows"
+    )
+
+    assert ("lupa" in {requirement.name for requirement in requirements}) is has_wheel

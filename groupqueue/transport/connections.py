@@ -374,8 +374,8 @@ def _fake_server() -> FakeServer:
     missing = [name for name in ("fakeredis", "lupa") if importlib.util.find_spec(name) is None]
     if missing:
         raise ConfigurationError(
-            f"groupqueue.testing.fake_redis requires {' and '.join(missing)}: pip install"
-            ' "groupqueue[testing]"'
+            f"the in-memory Redis for tests requires {' and '.join(missing)}: pip install"
+            ' "groupqueue[testing]", or set CONNECTION to the URL of a Redis server'
         )
     from fakeredis import FakeServer  # noqa: PLC0415 - optional dependency
 
