@@ -94,6 +94,7 @@ SMOKE = (
     "tests/worker/execution/test_database_connections.py::test_dead_connection_is_replaced",
     "tests/worker/execution/test_database_connections.py::test_conn_max_age_is_respected",
     "tests/worker/test_developing.py::test_each_prompt_shows_its_own_variables",
+    "tests/worker/test_developing.py::test_prompt_works_with_libedit",
     "tests/worker/test_ordering.py",
 )
 

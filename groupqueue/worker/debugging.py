@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import importlib
 import logging
 import os
 import sys
@@ -126,7 +127,23 @@ def _attach_stdin(terminal: str) -> Iterator[None]:
         cleanup.callback(os.close, previous_fd)
         cleanup.callback(os.dup2, previous_fd, _STDIN)
         os.dup2(cleanup.enter_context(system.open_terminal()), _STDIN)
+        _reinitialize_libedit()
         yield
+
+
+@functools.cache
+def _reinitialize_libedit() -> None:
+    """Import `readline` again if it uses libedit, as is usual on macOS.
+
+    libedit only examines standard input when the module is imported. pdb or the project has done
+    that while it was /dev/null, after which `input()` would never return.
+    """
+    stale = sys.modules.get("readline")
+    if stale is None or "libedit" not in (stale.__doc__ or ""):
+        return
+    delimiters = stale.get_completer_delims()
+    del sys.modules["readline"]
+    importlib.import_module("readline").set_completer_delims(delimiters)
 
 
 def _log_skipped(frame: FrameType | None) -> None:

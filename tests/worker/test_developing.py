@@ -1,6 +1,7 @@
 """Tests for breakpoints, reloading lazy imports, and repeated tracebacks on the console."""
 
 import contextlib
+import ctypes.util
 import logging
 import os
 import sys
@@ -167,6 +168,28 @@ def test_each_prompt_shows_its_own_variables(harness, terminal):
     terminal.type("continue\n")
 
     assert [ended.deliveries for ended in harness.wait_for_ended(2)] == [1, 1]
+
+
+@pytest.mark.parametrize(
+    "project_import", ["", pytest.param("import readline", marks=pytest.mark.long)]
+)
+def test_prompt_works_with_libedit(harness, terminal, project_import):
+    library = ctypes.util.find_library("edit")
+    if not library:
+        pytest.skip("libedit is not installed")
+    harness.add_app("debugged", project_import + HANDLERS)
+    harness.publish("sync")
+    # On Linux, this replaces GNU readline.
+    harness.start_worker(launcher=["env", f"LD_PRELOAD={library}", *terminal.get_launcher()])
+    terminal.wait_for("(Pdb)")
+
+    terminal.type("p number * 1001\n")
+    terminal.wait_for("1235234")
+    terminal.wait_for("(Pdb)", times=2)
+    terminal.type("continue\n")
+
+    [ended] = harness.wait_for_ended()
+    assert (ended.deliveries, ended.read) == (1, "")
 
 
 @pytest.mark.long

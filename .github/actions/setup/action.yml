@@ -14,7 +14,7 @@ runs:
       run: |
         apt-get update
         apt-get install --yes --no-install-recommends \
-          mariadb-server postgresql procps redis-server systemd
+          libedit2 mariadb-server postgresql procps redis-server systemd
     - name: Install micromamba, which provides MySQL and the newest Python and Redis
       uses: mamba-org/setup-micromamba@v3
       with:
