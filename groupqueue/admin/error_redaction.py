@@ -24,7 +24,7 @@ from django.core.exceptions import PermissionDenied
 from django.utils.translation import gettext as _
 
 from groupqueue import conf
-from groupqueue.admin.glossary import REASONS
+from groupqueue.actions.glossary import REASONS
 from groupqueue.admin.permissions import Permissions
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.calls import Flow

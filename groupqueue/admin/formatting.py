@@ -14,7 +14,7 @@ from django.utils.formats import number_format
 from django.utils.translation import gettext as _
 
 from groupqueue.actions.declared_tasks import is_declared_task
-from groupqueue.admin.glossary import REASONS
+from groupqueue.actions.glossary import REASONS
 from groupqueue.common import time_formats
 from groupqueue.common.time_formats import format_exact_time, format_time
 from groupqueue.core.display_names import abbreviate_group

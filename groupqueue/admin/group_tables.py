@@ -10,10 +10,10 @@ from urllib.parse import quote
 from django.utils.translation import gettext as _
 from django.utils.translation import pgettext
 
+from groupqueue.actions.glossary import GLOSSARY
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Button, Column, Field, Row, Table, numeric
 from groupqueue.admin.formatting import Cell
-from groupqueue.admin.glossary import GLOSSARY
 from groupqueue.admin.request_state import PageContext
 from groupqueue.common.time_formats import format_exact_time
 from groupqueue.core.inspection.snapshot import GroupView

@@ -12,6 +12,7 @@ from django.utils.translation import gettext as _
 from groupqueue import conf
 from groupqueue.actions.base import ActionContext
 from groupqueue.actions.bulk import record_export
+from groupqueue.actions.glossary import REASONS
 from groupqueue.admin import formatting, payload_display
 from groupqueue.admin.components import (
     Block,
@@ -29,7 +30,6 @@ from groupqueue.admin.components import (
 from groupqueue.admin.error_redaction import should_redact
 from groupqueue.admin.filter_params import KIND_PARAMS, get_filter_params, parse_dead_letter_filter
 from groupqueue.admin.formatting import Cell
-from groupqueue.admin.glossary import REASONS
 from groupqueue.admin.group_tables import rate_field, reason_field
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.dead_letters import DeadLetter, DeadLetterFilter

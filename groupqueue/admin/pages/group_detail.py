@@ -10,6 +10,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import pgettext
 
 from groupqueue import conf
+from groupqueue.actions.glossary import REASONS
 from groupqueue.actions.inactive_messages import RelatedMessages, find_related
 from groupqueue.admin import formatting, payload_display
 from groupqueue.admin.components import (
@@ -24,7 +25,6 @@ from groupqueue.admin.components import (
     numeric,
 )
 from groupqueue.admin.formatting import Cell
-from groupqueue.admin.glossary import REASONS
 from groupqueue.admin.group_tables import held_reason_cell, state_cell
 from groupqueue.admin.pages.audit_log import related_actions
 from groupqueue.admin.pages.group_actions import action_buttons

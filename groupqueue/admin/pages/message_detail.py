@@ -10,6 +10,7 @@ from urllib.parse import quote
 from django.http import Http404
 from django.utils.translation import gettext as _
 
+from groupqueue.actions.glossary import REASONS
 from groupqueue.actions.message_details import (
     MessageDetails,
     describe_message,
@@ -34,7 +35,6 @@ from groupqueue.admin.components import (
     numeric,
 )
 from groupqueue.admin.formatting import Cell
-from groupqueue.admin.glossary import REASONS
 from groupqueue.admin.pages import audit_log, dead_letters, outbox, scheduled
 from groupqueue.admin.pages.related_messages import history_table
 from groupqueue.admin.pages.task_options import describe_limit

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from django.utils.translation import gettext as _
 
+from groupqueue.actions.glossary import SKIPPED_TICKS
 from groupqueue.actions.last_runs import RunState, read_last_runs
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Button, Column, Notice, Row, Table, numeric
@@ -60,13 +61,7 @@ def _outcome_cell(status: ScheduleStatus, last_run: RunState | None, context: Pa
         "ended": _("ended"),
         "unknown": _("unknown"),
     }
-    skipped_ticks = {
-        "late": _("missed"),
-        "running": _("skipped: previous run not finished"),
-        "full": _("skipped: group full"),
-        "paused": _("skipped: topic paused"),
-    }
-    skipped = skipped_ticks.get(status.became, "")  # `became` is the outcome of the last tick.
+    skipped = str(SKIPPED_TICKS.get(status.became, ""))  # `became` is the last tick's outcome.
     if last_run is None:
         return formatting.plain(_("not run yet") if status.became == "new" else skipped)
     link = context.message_cell(status.last_id, status.group).link

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy, pgettext
+from django.utils.translation import pgettext
 
 from groupqueue import conf
+from groupqueue.actions.glossary import COUNTERS
 from groupqueue.actions.memory import read_memory
 from groupqueue.actions.problems import find_problems
 from groupqueue.admin import formatting
@@ -159,33 +160,12 @@ def counter_rows(snapshot: Snapshot) -> list[tuple[str, Cell]]:
     counters = snapshot.counters
     labelled = [
         (str(label), formatting.count(counters[name]))
-        for name, label in _COUNTER_LABELS.items()
+        for name, label in COUNTERS.items()
         if name in counters
     ]
     unlabelled = [
         (printable(name), formatting.count(value))
         for name, value in counters.items()
-        if name not in _COUNTER_LABELS
+        if name not in COUNTERS
     ]
     return labelled + unlabelled
-
-
-_COUNTER_LABELS = {
-    "published": gettext_lazy("Published"),
-    "duplicates": gettext_lazy("Duplicates skipped"),
-    "delivered": gettext_lazy("Delivered"),
-    "acked": gettext_lazy("Succeeded"),
-    "declined": gettext_lazy("Declined"),
-    "superseded": gettext_lazy("Superseded"),
-    "retried": gettext_lazy("Retried"),
-    "released": gettext_lazy("Released"),
-    "dead": gettext_lazy("Dead-lettered"),
-    "halted": gettext_lazy("Halted"),
-    "expired": gettext_lazy("Expired"),
-    "cancelled": gettext_lazy("Cancelled"),
-    "purged": gettext_lazy("Purged"),
-    "redriven": gettext_lazy("Redriven"),
-    "restored": gettext_lazy("Restored"),
-    "dropped": gettext_lazy("Dead letters deleted"),
-    "trimmed": gettext_lazy("Dead letters trimmed"),
-}

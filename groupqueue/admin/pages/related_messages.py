@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from django.utils.translation import gettext as _
 
+from groupqueue.actions.glossary import OUTCOMES, STATUSES
 from groupqueue.actions.inactive_messages import RelatedMessages
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Column, Notice, Row, Table, numeric
@@ -111,23 +112,10 @@ def history_table(history: History, context: PageContext) -> Table:
     )
 
 
-def get_outcome_labels() -> dict[str, str]:
-    """Return the label of each outcome in the history."""
-    return {
-        "handled": _("succeeded"),
-        "declined": _("declined"),
-        "dead": _("failed"),
-        "skipped": _("skipped"),
-        "cancelled": _("cancelled"),
-        "expired": _("expired"),
-        "superseded": _("superseded"),
-    }
-
-
 def outcome_cell(entry: HistoryEntry) -> Cell:
     """Return a cell for the outcome of a finished message. Failures are highlighted."""
     badges = {"dead": "badge halted", "skipped": "badge warning", "expired": "badge warning"}
-    label = get_outcome_labels().get(entry.outcome, entry.outcome)
+    label = str(OUTCOMES.get(entry.outcome, entry.outcome))
     return Cell(label, badge=badges.get(entry.outcome, ""))
 
 
@@ -140,15 +128,7 @@ def duration_cell(entry: HistoryEntry) -> Cell:
 
 def status_cell(status: str) -> Cell:
     """Return a cell for the status of an unfinished message or a dead letter."""
-    labels = {
-        "queued": _("queued"),
-        "running": _("running"),
-        "retrying": _("retrying"),
-        "scheduled": _("scheduled"),
-        "halted": _("halted"),
-        "dead": _("dead-lettered"),
-    }
-    return Cell(labels[status])
+    return Cell(str(STATUSES[status]))
 
 
 def _history_row(entry: HistoryEntry, context: PageContext) -> Row:

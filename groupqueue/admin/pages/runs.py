@@ -11,6 +11,7 @@ from django.utils import timezone
 from django.utils.translation import gettext as _
 
 from groupqueue import conf
+from groupqueue.actions import glossary
 from groupqueue.actions.runs import Run, RunPage, describe_coverage, describe_no_runs, find_runs
 from groupqueue.admin import formatting
 from groupqueue.admin.components import (
@@ -26,7 +27,7 @@ from groupqueue.admin.components import (
 )
 from groupqueue.admin.filter_params import get_nonblank
 from groupqueue.admin.formatting import Cell
-from groupqueue.admin.pages.related_messages import duration_cell, get_outcome_labels, outcome_cell
+from groupqueue.admin.pages.related_messages import duration_cell, outcome_cell
 from groupqueue.admin.payload_display import bare_call_cell, call_cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.dead_letter_errors import find_dead_letters
@@ -170,7 +171,7 @@ def _fields(context: PageContext, topic: str) -> Iterator[Field]:
         yield field("topic", "", "hidden")
     else:
         yield field("name", _("Task or topic"))
-    outcomes = [("", _("any")), *get_outcome_labels().items()]
+    outcomes = [("", _("any")), *((key, str(text)) for key, text in glossary.OUTCOMES.items())]
     yield replace(field("outcome", _("Outcome")), choices=outcomes)
     yield field("since", _("Finished since"), "datetime-local")
     yield field("before", _("Finished before"), "datetime-local")

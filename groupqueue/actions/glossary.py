@@ -1,4 +1,4 @@
-"""Definitions of the terms that the admin uses for states and failures."""
+"""The words that the admin and the commands use for states, outcomes and failures."""
 
 from __future__ import annotations
 
@@ -51,6 +51,56 @@ REASONS = {
     "skipped": _("skipped by an operator"),
 }
 """The wording of each built-in reason for halting or dead-lettering a message."""
+
+OUTCOMES = {
+    "handled": _("succeeded"),
+    "declined": _("declined"),
+    "dead": _("failed"),
+    "skipped": _("skipped"),
+    "cancelled": _("cancelled"),
+    "expired": _("expired"),
+    "superseded": _("superseded"),
+}
+"""The label of each outcome in the history."""
+
+STATUSES = {
+    "queued": _("queued"),
+    "running": _("running"),
+    "retrying": _("retrying"),
+    "scheduled": _("scheduled"),
+    "halted": _("halted"),
+    "dead": _("dead-lettered"),
+}
+"""The label of each status of an unfinished message or a dead letter."""
+
+SKIPPED_TICKS = {
+    "late": _("missed"),
+    "running": _("skipped: previous run not finished"),
+    "full": _("skipped: group full"),
+    "paused": _("skipped: topic paused"),
+}
+"""The label of each reason why a schedule's tick didn't start a run."""
+
+COUNTERS = {
+    "published": _("Published"),
+    "duplicates": _("Duplicates skipped"),
+    "delivered": _("Delivered"),
+    "acked": _("Succeeded"),
+    "declined": _("Declined"),
+    "superseded": _("Superseded"),
+    "retried": _("Retried"),
+    "released": _("Released"),
+    "dead": _("Dead-lettered"),
+    "halted": _("Halted"),
+    "expired": _("Expired"),
+    "cancelled": _("Cancelled"),
+    "purged": _("Purged"),
+    "redriven": _("Redriven"),
+    "restored": _("Restored"),
+    "dropped": _("Dead letters deleted"),
+    "trimmed": _("Dead letters trimmed"),
+}
+"""The label of each of a queue's lifetime counters."""
 
 
 class LegendEntry(NamedTuple):
