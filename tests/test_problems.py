@@ -489,6 +489,18 @@ def call_that_timed_out(site: Site) -> Steps:
     site.transport.ack(lease)
 
 
+@state("timed-out", "similar groups: 4")
+def several_timeouts_of_one_topic(site: Site) -> Steps:
+    groups = [f"sync-{number}" for number in range(5)]
+    for group in groups:
+        site.fill(group, 2, age=11 * MINUTE)
+        crash = Settlement.crash(site.claim(), HOUR, "HandlerTimeout: 'note' timed out")
+        site.transport.settle(crash.with_details("note"))
+    yield
+    for group in groups:
+        site.queue.purge(group)
+
+
 @state("timed-out", "'sync'")
 def timeout_whose_error_the_admin_hides(site: Site) -> Steps:
     site.configure(SHOW_ERRORS=lambda text: "hidden", SHOW_PAYLOADS=False)

@@ -29,6 +29,7 @@ from groupqueue.admin.permissions import Permissions
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.calls import Flow
 from groupqueue.core.inspection.dead_letters import DeadLetter, DeadLetterFilter
+from groupqueue.core.inspection.error_kinds import TIMEOUT_CLASS
 from groupqueue.core.inspection.explanations import Explanation
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.inspection.stored_messages import StoredMessage
@@ -66,10 +67,15 @@ def should_redact(queue: str, permissions: Permissions) -> bool:
 def reject_error_filters(queue: str, permissions: Permissions, params: Mapping[str, str]) -> None:
     """Raise PermissionDenied if a filter could be used to guess redacted exception text."""
     # A blank `error` reveals nothing: it is either ignored, or rejected by the filter's class.
-    is_by_text = params.get("error", "").strip() or params.get("error_kind")
+    is_by_text = params.get("error", "").strip() or reveals_text(params.get("error_kind") or None)
     is_by_reason = params.get("reason", "").strip() not in _BUILT_IN_REASONS
     if (is_by_text or is_by_reason) and should_redact(queue, permissions):
         raise PermissionDenied("Filtering by error text requires access to payloads.")
+
+
+def reveals_text(error_kind: str | None) -> bool:
+    """Return whether a filter's `error_kind` depends on exception text, unlike that of timeouts."""
+    return error_kind not in (None, TIMEOUT_CLASS)
 
 
 def redact(context: PageContext, value: T) -> T:
@@ -123,6 +129,8 @@ class RedactingQueue(PartialQueue):
             case DeadLetter() | HaltFilter() | DeadLetterFilter(), "reason":
                 # The filters are those of bulk jobs, which other users may have submitted.
                 is_sensitive = value not in _BUILT_IN_REASONS
+            case HaltFilter(), "error_kind":
+                is_sensitive = reveals_text(value)
             case OutboxRow(), "rejection":
                 if _DEDUP_KEY.search(value):  # The rest of this error is safe to show.
                     return _DEDUP_KEY.sub(lambda _match: _("(hidden)"), value)

@@ -221,9 +221,12 @@ class Settlement(NamedTuple):
         """Halt the group until an operator resumes it. See `dead()` for the arguments."""
         return cls("halt", lease, to_single_line(reason), truncate_for_storage(error), done)
 
-    def with_details(self, topic: str, traceback: str = "") -> Settlement:
-        """Return a copy that includes the topic and the last 4,000 characters of the traceback."""
-        return self._replace(details=format_details(topic, traceback))
+    def with_details(self, topic: str, traceback: str = "", project_frame: str = "") -> Settlement:
+        """Return a copy that includes the topic and the last 4,000 characters of the traceback.
+
+        `project_frame` is a frame's line, to use as the error's origin instead of the last frame.
+        """
+        return self._replace(details=format_details(topic, traceback, project_frame))
 
     @property
     def is_split(self) -> bool:
@@ -270,7 +273,7 @@ class Settled(NamedTuple):
     left: int
 
 
-def format_details(topic: str, traceback: str) -> str:
+def format_details(topic: str, traceback: str, project_frame: str = "") -> str:
     """Return the value of `Settlement.details` for a topic or label, and a traceback."""
     topic, name = split_label(topic)
     label = to_label(to_single_line(topic), to_single_line(name))
@@ -278,4 +281,7 @@ def format_details(topic: str, traceback: str) -> str:
     frame = traceback.rfind('  File "')
     if frame >= 0 and len(traceback) - frame > MAX_TRACEBACK_CHARACTERS:
         traceback = traceback[: frame + MAX_TRACEBACK_CHARACTERS // 2] + "…"
+    if project_frame:
+        # The scripts of every release take the origin from the last frame in the text.
+        traceback += f"\nThe project's innermost frame:\n{project_frame}\n"
     return f"{label}\n{traceback[-MAX_TRACEBACK_CHARACTERS:]}".encode(errors="replace").decode()

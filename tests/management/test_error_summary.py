@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from groupqueue import DeadLetterFilter, Outgoing, publish_many
+from groupqueue import DeadLetterFilter, HaltFilter, Outgoing, publish_many
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.inspection.error_kinds import normalize_error
@@ -108,6 +108,56 @@ def test_dead_letter_keeps_its_origin_if_there_are_too_many_for_tracebacks(
     [letter] = helper.queue.dead_letters(limit=1).letters
 
     assert (letter.traceback, letter.origin) == (FRAME, "KeyError at shop/billing.py:17")
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+@pytest.mark.parametrize("settle", [Settlement.halt, Settlement.dead])
+def test_project_frame_is_the_origin_beside_errors_of_earlier_releases(
+    helper: QueueHelper, settle: Callable[..., Settlement], *, is_full: bool
+) -> None:
+    if is_full:
+        fill = """for n = 1, 10000 do
+            redis.call('XADD', KEYS[1] .. ':dead', '*', 'group', 'old')
+            redis.call('HSET', KEYS[1] .. ':details', n, '')
+        end"""
+        helper.client.eval(fill, 1, helper.queue.prefix)
+    traceback = f'  File "/lib/models/query.py", line 722, in get\nKeyError: {"x" * 5000}\n'
+    for group, frame in (("earlier", ""), ("later", FRAME)):
+        helper.publish(group)
+        settlement = settle(helper.claim(), "max_attempts", "KeyError: 'vat'")
+        helper.transport.settle(settlement.with_details("note", traceback, frame))
+
+    def select(origin: str) -> list[str]:
+        if settle == Settlement.halt:
+            return [view.group for view in helper.queue.halted(HaltFilter(origin=origin))]
+        page = helper.queue.dead_letters(DeadLetterFilter(origin=origin), limit=1)
+        return [letter.group for letter in page.letters]
+
+    assert select("KeyError at models/query.py:722") == ["earlier"]
+    assert select("KeyError at shop/billing.py:17") == ["later"]
+
+
+def test_timeouts_of_a_topic_are_one_kind(helper: QueueHelper) -> None:
+    queue = helper.queue
+    stacks = {"a": FRAME, "b": FRAME.replace("17", "18"), "c": ""}
+    for settle in (Settlement.dead, Settlement.halt):
+        for group, stack in stacks.items():
+            helper.publish(group)
+            error = f"HandlerTimeout: 'note' in group {group!r} timed out after 1 s"
+            settlement = settle(helper.claim(), "poison", error)
+            helper.transport.settle(settlement.with_details("note", stack))
+    helper.publish("other")
+    fail(helper)
+
+    timeouts, _other = queue.errors().kinds
+    [dead] = run_cli("errors", "--json").document["dead_letters"]["kinds"]
+
+    assert (timeouts.origin, timeouts.halted, dead["count"]) == ("HandlerTimeout", 3, 3)
+    assert {view.group for view in queue.halted(timeouts.halts)} == set(stacks)
+    for origin, groups in ((dead["origin"], "abc"), ("HandlerTimeout at shop/billing.py:18", "b")):
+        letters = queue.dead_letters(DeadLetterFilter(origin=origin)).letters
+        assert {letter.group for letter in letters} == set(groups)
+        assert {view.group for view in queue.halted(HaltFilter(origin=origin))} == set(groups)
 
 
 def test_long_tracebacks_shorten_the_calls_but_not_the_results(helper: QueueHelper) -> None:

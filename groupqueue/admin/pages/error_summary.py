@@ -21,7 +21,7 @@ from groupqueue.admin.components import (
     Table,
     numeric,
 )
-from groupqueue.admin.error_redaction import should_redact
+from groupqueue.admin.error_redaction import reveals_text, should_redact
 from groupqueue.admin.filter_params import encode_halt_filter, get_nonblank
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import (
@@ -208,7 +208,8 @@ def _resume_buttons(
         return
     if context.queue.skipped:
         return  # Bulk actions need all shards.
-    if selection.error_kind is not None and should_redact(context.queue_name, context.permissions):
+    is_redacted = should_redact(context.queue_name, context.permissions)
+    if is_redacted and reveals_text(selection.error_kind):
         return  # A filter built from redacted error text would not match any groups.
     number = formatting.format_number(halted)
     count = {"count": number if is_exact else _("%s or more") % number}

@@ -19,7 +19,12 @@ from groupqueue.core.inspection.dead_letters import (
     DeadLetterFilter,
     dead_letters_decoder,
 )
-from groupqueue.core.inspection.error_kinds import get_exception_class, group_by_kind, pick_samples
+from groupqueue.core.inspection.error_kinds import (
+    get_exception_class,
+    get_shared_origin,
+    group_by_kind,
+    pick_samples,
+)
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.message_history import HistoryEntry
 from groupqueue.core.shard_router import Shards
@@ -50,6 +55,11 @@ class DeadLetterKind:
     def latest(self) -> DeadLetter:
         """The newest of these dead letters."""
         return self.samples[0]
+
+    @property
+    def origin(self) -> str:
+        """The origin that these dead letters share, or an empty string."""
+        return get_shared_origin(self.latest)
 
 
 class DeadLetterSummary(NamedTuple):
@@ -132,7 +142,7 @@ def _build_kind(
 ) -> DeadLetterKind:
     latest = letters[0]
     selection = DeadLetterFilter(topic=latest.message.name, error=base.error)
-    if latest.origin or hide_text:
+    if get_shared_origin(latest) or hide_text:
         selection = replace(selection, origin=description)
     else:
         selection = replace(selection, error_kind=description)

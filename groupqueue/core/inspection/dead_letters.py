@@ -16,7 +16,11 @@ from groupqueue.core.inspection.dead_letter_ids import (
     parse_cutoff,
     split_entry,
 )
-from groupqueue.core.inspection.error_kinds import get_exception_class, normalize_error
+from groupqueue.core.inspection.error_kinds import (
+    get_exception_class,
+    get_shared_origin,
+    normalize_error,
+)
 from groupqueue.core.inspection.snapshot import decode_int, decode_text
 from groupqueue.core.inspection.stored_messages import StoredMessage, decode_message
 from groupqueue.core.messages import MILLISECOND, from_epoch_ms
@@ -41,10 +45,11 @@ class DeadLetter:
         died_at: When it was dead-lettered.
         message: The original message.
         traceback: The end of the last traceback. Empty if no exception was raised. If the shard
-            already had 10,000 dead letters, only the innermost frame is stored.
+            already had 10,000 dead letters, only the origin's frame is stored.
         redriven: Number of times it has been redriven.
         first_died_at: When it was first dead-lettered, or None if it has never been redriven.
-        origin: The exception class and where it was raised, as in `ErrorKind.origin`.
+        origin: The exception class and the innermost line of the project's own code. For a
+            timeout, the line at which the call hung.
     """
 
     entry: str
@@ -131,7 +136,7 @@ class DeadLetterFilter:
         cutoff: A cutoff from `Queue.newest_entries()`. Excludes later dead letters.
         origin: Exact class and location of the error, as in `DeadLetter.origin`. A class alone,
             such as "KeyError", matches errors whose location is unknown, and an empty string
-            those that have neither.
+            those that have neither. "HandlerTimeout" matches all timeouts.
         error_kind: Exact first line of an error whose location is unknown, with numbers and ids
             replaced by `#`.
 
@@ -206,7 +211,8 @@ class DeadLetterFilter:
         )
 
     def _matches_kind(self, letter: DeadLetter) -> bool:
-        if self.origin not in (None, letter.origin or get_exception_class(letter.error)):
+        shared_origin = get_shared_origin(letter) or get_exception_class(letter.error)
+        if self.origin not in (None, letter.origin or shared_origin, shared_origin):
             return False
         if self.error_kind is None:
             return True

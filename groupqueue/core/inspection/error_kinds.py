@@ -10,6 +10,7 @@ from typing import Protocol, TypeVar
 
 MAX_KIND_BYTES = 300
 MAX_SAMPLES = 3
+TIMEOUT_CLASS = "HandlerTimeout"
 
 _EXCEPTION_CLASS = re.compile(r"[A-Z]\w*(?=:(?: |\Z))", re.ASCII)
 _DIGITS_TO_ZERO = bytes.maketrans(b"123456789", b"0" * 9)
@@ -46,9 +47,23 @@ def group_by_kind(
     describe = get_exception_class if hide_text else normalize_error
     kinds = defaultdict[Identity, list[F]](list)
     for failure in failures:
-        kinds[get_name(failure), failure.origin or describe(failure.error)].append(failure)
+        description = get_shared_origin(failure) or describe(failure.error)
+        kinds[get_name(failure), description].append(failure)
     # Sorting by identity too keeps ties on the same page between requests.
     return sorted(kinds.items(), key=lambda kind: (-len(kind[1]), kind[0]))
+
+
+def get_shared_origin(failure: Failure) -> str:
+    """Return the origin by which a failure is grouped. For a timeout, that is the class alone.
+
+    A timeout's frame only says where the call happened to be when its time ran out.
+    """
+    return TIMEOUT_CLASS if is_timeout(failure.error) else failure.origin
+
+
+def is_timeout(error: str) -> bool:
+    """Return whether an error says that a call timed out."""
+    return error.startswith(f"{TIMEOUT_CLASS}: ")
 
 
 def pick_samples(failures: Iterable[F]) -> list[F]:

@@ -15,6 +15,7 @@ from groupqueue.core.calls.common import chunked, pairs_to_dict
 from groupqueue.core.calls.inspection import LatePage, LatePart
 from groupqueue.core.codec import Codec
 from groupqueue.core.display_names import split_label
+from groupqueue.core.inspection.error_kinds import is_timeout
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.inspection.snapshot import GroupView, decode_group, decode_int, decode_text
 from groupqueue.core.inspection.stored_messages import decode_message
@@ -194,7 +195,7 @@ def _decode_row(
         name=view.name or decode_message(head, codec).name,
         head_age_seconds=head_age_seconds,
         tail_age_seconds=(now_ms - tail_published_ms) / 1000,
-        is_timed_out=view.last_error.startswith("HandlerTimeout: "),
+        is_timed_out=is_timeout(view.last_error),
         exceeded_timeout_seconds=float(timeout[1]) if timeout else None,
         recorded_depth=recorded_depth,
         arrivals=arrivals,

@@ -72,7 +72,7 @@ class GroupView:
         failures: Number of failed attempts to handle the head.
         last_error: The head's last error message.
         error_kind: The first line of the last error, with numbers and ids replaced by `#`.
-        origin: The class of the last error and where it was raised, if it has a traceback.
+        origin: The class and location of the last error, as in `DeadLetter.origin`.
         topic: The head's topic, if a worker reported it with a failure.
         name: A task's dotted path, otherwise the topic.
         unhandled_topic: The topic that workers had no handler for, if any.

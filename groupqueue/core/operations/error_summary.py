@@ -16,7 +16,9 @@ from groupqueue.core.calls import Flow
 from groupqueue.core.display_names import TASK_TOPICS, split_label
 from groupqueue.core.inspection.dead_letters import contains_text
 from groupqueue.core.inspection.error_kinds import (
+    TIMEOUT_CLASS,
     Identity,
+    get_shared_origin,
     group_by_kind,
     normalize_error,
     pick_samples,
@@ -81,8 +83,9 @@ class ErrorKind:
         last_at: Time of the latest failure.
         group: An example of an affected group.
         name: A task's dotted path, otherwise the topic.
-        origin: The exception class and where it was raised, such as "KeyError at shop/pay.py:17".
-            Empty if there is no traceback.
+        origin: The exception class and the innermost line of the project's own code, such as
+            "KeyError at shop/pay.py:17". Empty if there is no traceback. All of a task's timeouts
+            are one kind, whose origin is "HandlerTimeout".
         samples: Up to three different errors, each with the attributes `group` and `error`.
     """
 
@@ -100,8 +103,11 @@ class ErrorKind:
     @property
     def halts(self) -> HaltFilter:
         """A filter that matches exactly the groups halted by this kind of error."""
+        topic = self.name or self.topic
+        if self.origin == TIMEOUT_CLASS:  # Workers of earlier releases only match a class this way.
+            return HaltFilter(topic=topic, error_kind=TIMEOUT_CLASS)
         error_kind = None if self.origin else self.error
-        return HaltFilter(topic=self.name or self.topic, error_kind=error_kind, origin=self.origin)
+        return HaltFilter(topic=topic, error_kind=error_kind, origin=self.origin)
 
 
 class ErrorOverview(NamedTuple):
@@ -301,7 +307,7 @@ def _decode_rows(columns: Sequence[bytes]) -> Iterable[_Row]:
 def _summarize(identity: Identity, rows: Sequence[_Row], *, hide_text: bool) -> ErrorKind:
     label, description = identity
     topic, name = split_label(label)
-    origin = rows[0].origin
+    origin = get_shared_origin(rows[0])
     error = normalize_error(rows[0].error)
     if hide_text:
         # All that the rows have in common is the class, which redaction keeps in this form.

@@ -15,6 +15,7 @@ from groupqueue.core.inspection.dead_letters import (
     validate_filter_fields,
     validate_filter_type,
 )
+from groupqueue.core.inspection.error_kinds import TIMEOUT_CLASS, is_timeout
 from groupqueue.core.inspection.snapshot import (
     GroupView,
     decode_held_groups,
@@ -63,12 +64,13 @@ class HaltFilter:
 
         :meta private:
         """
+        shared_origin = TIMEOUT_CLASS if is_timeout(group.last_error) else group.origin
         return (
             group.state == "halted"
             and group.held_since is not None
             and contains_text(f"{group.last_error}\n{group.error_kind}", self.error)
-            and self.error_kind in (None, group.error_kind, group.origin.partition(" ")[0] or None)
-            and self.origin in (None, group.origin)
+            and self.error_kind in (None, group.error_kind, shared_origin.partition(" ")[0] or None)
+            and self.origin in (None, group.origin, shared_origin)
             and self.reason in (None, group.held_reason)
             and (self.since is None or self.since <= group.held_since)
             and (self.until is None or group.held_since < self.until)

@@ -151,8 +151,9 @@ local function count_held_groups(shard)
 end
 
 --@define get_error_origin
--- Return an error's class and the innermost frame of its traceback, as in "KeyError at shop/handlers.py:17", or
--- "" if there is no traceback. The path is shortened because it can differ between hosts and releases.
+-- Return an error's class and the last frame in its details, as in "KeyError at shop/handlers.py:17", or "" if there
+-- is no traceback. If a library raised the error, the worker has appended the project's frame; see format_details in
+-- core/settlements.py. The path is shortened because it can differ between hosts and releases.
 local FRAME_PREFIX = '  File "'
 local LAST_FRAME_BYTES = 400
 local locations_by_frame = {} -- A cache, because many groups tend to fail in the same place.

@@ -61,7 +61,7 @@ local function record_details(shard, group, details)
   -- Use pcall because `details` is not type-checked and the script has already written.
   local count = redis.pcall("HLEN", key)
   if type(count) == "number" and count >= MAX_TRACEBACKS then
-    -- Keep only the topic and the innermost frame, by which errors are grouped.
+    -- Keep only the topic and the last frame, by which errors are grouped.
     local topic = string.match(details, "^[^\n]*")
     local innermost_frame = get_innermost_frame(details)
     details = topic

@@ -156,8 +156,8 @@ def _format_dead_letters(summary: DeadLetterSummary) -> str:
     lines = table[: len(table) - len(rows)]
     for row, kind in zip(table[len(lines) :], summary.kinds, strict=True):
         lines.append(row)
-        if kind.latest.origin:
-            lines.append(f"  {printable(kind.latest.origin)}")
+        if kind.origin:
+            lines.append(f"  {printable(kind.origin)}")
         lines += (f"    {excerpt(sample.error)}" for sample in kind.samples[1:])
     if len(rows) < summary.kind_count:
         lines.append(
@@ -173,7 +173,7 @@ def _dead_letters_to_dict(summary: DeadLetterSummary) -> dict[str, object]:
             "topic": kind.latest.message.topic,
             "name": kind.latest.message.name,
             "exception": kind.exception,
-            "origin": kind.latest.origin,
+            "origin": kind.origin,
             "error": kind.latest.error,
             "count": len(kind.entries),
             "first_at": kind.first_at.isoformat(timespec="milliseconds"),

@@ -49,6 +49,7 @@ from groupqueue.exceptions import (
 from groupqueue.handlers import Handler
 from groupqueue.worker import blame, known_tasks
 from groupqueue.worker.call import CallResult, HandlerCall
+from groupqueue.worker.execution.project_frames import find_project_frame
 from groupqueue.worker.logs import get_log_fields
 
 log = logging.getLogger("groupqueue.worker")
@@ -324,7 +325,8 @@ def _decide(call: HandlerCall, lease: Lease, error: BaseException, seconds: floa
         settlement = Settlement.retry(
             lease, decision.delay_seconds, text, is_outage=counts_as_outage
         )
-    return settlement.with_details(label, format_stored_traceback(error, -MAX_TRACEBACK_FRAMES))
+    traceback = format_stored_traceback(error, -MAX_TRACEBACK_FRAMES)
+    return settlement.with_details(label, traceback, find_project_frame(error, call.handler))
 
 
 def _limit_backoff_for_migration(policy: RetryPolicy) -> RetryPolicy:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from django.utils.translation import gettext as _
 
@@ -28,13 +29,18 @@ def check_delays(evidence: Evidence) -> Iterator[Problem]:
     yield from _check_expired(evidence)
     yield from _check_snoozing(evidence)
     yield from _check_paused(evidence)
-    yield from _check_timed_out(evidence)
-    yield from _check_interrupted(evidence)
+    timed_out = [late for late in evidence.groups if _is_timed_out(evidence, late)]
+    yield from _report_timed_out(evidence, timed_out)
+    # A timeout also quarantines its message and delays its group, which isn't another problem.
+    explained = {late.view.group for late in timed_out}
+    others = [late for late in evidence.groups if late.view.group not in explained]
+    unexplained = replace(evidence, groups=others)
+    yield from _check_interrupted(unexplained)
     if snapshot.has_worker_registry and not snapshot.workers_alive:
         yield from _check_no_worker(evidence)
     elif not snapshot.stopped_since:
         yield from _check_long_waits(evidence)
-        yield from _check_backlogs(evidence)
+        yield from _check_backlogs(unexplained)
         yield from _check_stalled(evidence)
 
 
@@ -68,18 +74,20 @@ def _check_paused(evidence: Evidence) -> Iterator[Problem]:
         yield _report_group("group-paused", late, _("is paused"), hint)
 
 
-def _check_timed_out(evidence: Evidence) -> Iterator[Problem]:
-    groups = [
-        late
-        for late in evidence.groups
-        if late.is_timed_out and not late.is_held
-        if late.head_age_seconds > evidence.config.grace_seconds
-        if not lateness.is_timeout_raised(evidence, late)
-    ]
-    for late in groups[:MAX_LISTED]:
+def _is_timed_out(evidence: Evidence, late: LateGroup) -> bool:
+    return (
+        late.is_timed_out
+        and not late.is_held
+        and late.head_age_seconds > evidence.config.grace_seconds
+        and not lateness.is_timeout_raised(evidence, late)
+    )
+
+
+def _report_timed_out(evidence: Evidence, groups: list[LateGroup]) -> Iterator[Problem]:
+    for late, *similar in _split_by_name(groups):
         hint = _("Run %s to see where it hung. Fix that, or raise its timeout.")
         hint %= format_command(evidence.config.name, "explain", late.view.group)
-        yield _report_group("timed-out", late, _("waits for a call that timed out"), hint)
+        yield _report_group("timed-out", late, _("waits for a call that timed out"), hint, similar)
 
 
 def _check_interrupted(evidence: Evidence) -> Iterator[Problem]:
@@ -90,12 +98,12 @@ def _check_interrupted(evidence: Evidence) -> Iterator[Problem]:
         if not late.is_held
         if late.head_age_seconds > evidence.config.max_lateness
     ]
-    for late in groups[:MAX_LISTED]:
+    for late, *similar in _split_by_name(groups):
         hint = _(
             "Run %s to see why. Let its call finish before the next deploy, or split it up. If it"
             " is quarantined, check whether another quarantined call is slow."
         ) % format_command(evidence.config.name, "explain", late.view.group)
-        yield _report_group("interrupted", late, _("is interrupted or quarantined"), hint)
+        yield _report_group("interrupted", late, _("is interrupted or quarantined"), hint, similar)
 
 
 def _check_no_worker(evidence: Evidence) -> Iterator[Problem]:
@@ -194,13 +202,25 @@ def _check_stalled(evidence: Evidence) -> Iterator[Problem]:
         yield _report_group("group-stalled", late, _("makes no progress"), hint)
 
 
-def _report_group(problem_id: str, late: LateGroup, state: str, hint: str) -> Problem:
+def _split_by_name(groups: list[LateGroup]) -> list[list[LateGroup]]:
+    """Return the groups of each task or topic, so that their common cause is reported once."""
+    by_name: dict[str, list[LateGroup]] = {}
+    for late in groups:
+        by_name.setdefault(late.name or late.view.group, []).append(late)
+    return list(by_name.values())[:MAX_LISTED]
+
+
+def _report_group(
+    problem_id: str, late: LateGroup, state: str, hint: str, similar: Sequence[LateGroup] = ()
+) -> Problem:
     text = _("%(group)s %(state)s; messages: %(count)s (oldest: %(time)s)") % {
         "group": format_group(late.view.group, late.name, late.view.head_id),
         "state": state,
         "count": format_count(late.view.depth),
         "time": format_seconds(late.head_age_seconds),
     }
+    if similar:
+        text += _("; similar groups: %s") % format_count(len(similar))
     return Problem(problem_id, "warning", text, hint, "group", {"group": late.view.group})
 
 
