@@ -222,6 +222,9 @@ $(NOX)/.made: scripts/bootstrap
 	@{ sh scripts/bootstrap "$(PYTHON)" $(NOX) \
 		&& echo "Installing nox and uv into $(NOX) ..." \
 		&& $(NOX)/bin/python -m pip install --quiet --disable-pip-version-check nox uv \
-		&& { command -v python3.14 || ! command -v micromamba || micromamba create --yes --quiet \
-			--prefix $(NOX)/next --override-channels --channel conda-forge python=3.14 || true; } \
+		&& for version in 3.14 3.15; do \
+			command -v python$$version || ! command -v micromamba || micromamba create --yes --quiet \
+				--prefix $(NOX)/python$$version --override-channels --channel conda-forge \
+				python=$$version || true; \
+		done \
 		&& touch $@; } >&2

@@ -20,13 +20,15 @@ from pathlib import Path
 import nox
 
 HERE = Path(__file__).parent
-NEXT_PYTHON = "3.14"
+# `make matrix` installs these with micromamba, if it is available.
+OPTIONAL_PYTHONS = ("3.14", "3.15")
 # Django 6 requires Python 3.12.
 DJANGO_VERSIONS = {
     "3.11": ["5.2"],
     "3.12": ["5.2", "6.0", "6.1"],
     "3.13": ["5.2", "6.0", "6.1"],
-    NEXT_PYTHON: ["5.2", "6.0", "6.1"],
+    "3.14": ["5.2", "6.0", "6.1"],
+    "3.15": ["6.1"],
 }
 PROJECT = nox.project.load_toml(HERE / "pyproject.toml")["project"]
 NEWEST_REDIS = HERE / ".venv.redis"
@@ -100,17 +102,23 @@ SMOKE = (
 
 
 def add_interpreters_to_path() -> None:
-    """Prepend the pyenv and pre-release Python interpreters to PATH, ahead of pyenv's shims."""
+    """Prepend the pyenv and micromamba interpreters to PATH, ahead of pyenv's shims."""
     root = Path(os.environ.get("PYENV_ROOT", Path.home() / ".pyenv"))
-    directories = [*sorted(root.glob("versions/3.*/bin")), HERE / ".venv.nox" / "next" / "bin"]
+    directories = [
+        *sorted(root.glob("versions/3.*/bin")),
+        *sorted(HERE.glob(".venv.nox/python3.*/bin")),
+    ]
     os.environ["PATH"] = os.pathsep.join([*map(str, directories), os.environ.get("PATH", "")])
 
 
 add_interpreters_to_path()
-if shutil.which(f"python{NEXT_PYTHON}") is None:
-    del DJANGO_VERSIONS[NEXT_PYTHON]
-    sys.stderr.write(f"Python {NEXT_PYTHON} was not found; skipping its sessions.\n")
-OLDEST, NEWEST = ("3.11", "5.2"), (list(DJANGO_VERSIONS)[-1], "6.1")
+for version in OPTIONAL_PYTHONS:
+    if shutil.which(f"python{version}") is None:
+        del DJANGO_VERSIONS[version]
+        sys.stderr.write(f"Python {version} was not found; skipping its sessions.\n")
+OLDEST = ("3.11", "5.2")
+# Not 3.15, for which lupa has no wheel and takes minutes to compile.
+NEWEST = ("3.14" if "3.14" in DJANGO_VERSIONS else "3.13", "6.1")
 
 nox.options.default_venv_backend = "uv"
 nox.options.download_python = "never"

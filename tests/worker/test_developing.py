@@ -4,6 +4,7 @@ import contextlib
 import ctypes.util
 import logging
 import os
+import readline
 import sys
 import termios
 import time
@@ -224,6 +225,7 @@ def test_breakpoint_is_skipped_outside_the_foreground(harness, terminal, place):
 
 @pytest.mark.long
 @pytest.mark.usefixtures("app")
+@pytest.mark.skipif("libedit" in readline.__doc__, reason="libedit ignores the failed read")
 def test_task_continues_if_its_prompt_moves_to_the_background(harness, terminal):
     harness.publish("sync")
     harness.start_worker(launcher=terminal.get_launcher())
