@@ -36,7 +36,7 @@ log = logging.getLogger("groupqueue.worker")
 
 
 HALTED_HINT = (
-    "Resume the group or skip its first message. To keep a schedule running after a failed run,"
+    "Retry the failed message or skip it. To keep a schedule running after a failed run,"
     ' declare its handler or task with on_exhausted="dead_letter".'
 )
 DIFFERING_FIELD = "differing_schedules"

@@ -7,10 +7,14 @@ from collections.abc import Iterable, Mapping
 
 from django.core.management.base import DjangoHelpFormatter
 
+COMMON = ("stats", "explain", "errors", "retry", "skip", "runs", "doctor")
+"""The subcommands that most people need, which the help lists first."""
+
 SECTIONS = {
-    "Monitor a queue": ("stats", "watch", "workers", "groups", "topics", "errors", "log"),
-    "Inspect groups and messages": ("find", "runs", "message", "explain", "peek", "history"),
-    "Manage groups": ("pause", "resume", "retry", "edit", "skip", "release", "set-tier", "purge"),
+    "Common subcommands": COMMON,
+    "Monitor a queue": ("watch", "workers", "groups", "topics", "log"),
+    "Inspect groups and messages": ("find", "message", "peek", "history"),
+    "Manage groups": ("pause", "resume", "edit", "release", "set-tier", "purge"),
     "Manage topics": ("topic", "pause-topic", "resume-topic", "retry-topic", "cancel-topic"),
     "Manage dead letters and bulk jobs": ("dead", "redrive", "drop", "jobs", "stop-job"),
     "Publish and schedule messages": (
@@ -22,7 +26,7 @@ SECTIONS = {
         "schedule",
     ),
     "Manage the outbox": ("outbox", "outbox-retry", "outbox-delete", "relay", "kept-rows"),
-    "Control and maintain a queue": ("stop", "start", "rate", "reshard", "drop-results", "doctor"),
+    "Control and maintain a queue": ("stop", "start", "rate", "reshard", "drop-results"),
 }
 
 EXAMPLES = {
@@ -65,8 +69,8 @@ EXAMPLES = {
 }
 """Example arguments for each subcommand."""
 
-FEATURED = ("stats", "explain", "retry", "resume", "redrive", "publish")
-"""The subcommands whose first example also appears in the top-level help."""
+FEATURED = ("stats", "explain order-17", "retry order-17", "runs --since 2h")
+"""The examples in the top-level help."""
 
 
 class HelpFormatter(DjangoHelpFormatter, argparse.RawDescriptionHelpFormatter):
@@ -74,16 +78,16 @@ class HelpFormatter(DjangoHelpFormatter, argparse.RawDescriptionHelpFormatter):
 
 
 def format_overview(subparsers: Mapping[str, argparse.ArgumentParser]) -> str:
-    """List the subcommands by section, followed by examples."""
+    """List the common subcommands with examples, followed by the others by section."""
     width = max(map(len, subparsers))
-    sections = [
+    common, *others = [
         _format_section(
             title, (f"{name:{width}}  {subparsers[name].description}" for name in names)
         )
         for title, names in SECTIONS.items()
     ]
-    examples = (f"%(prog)s {name} {EXAMPLES[name][0]}" for name in FEATURED)
-    return "\n\n".join([*sections, _format_section("Examples", examples)])
+    examples = _format_section("Examples", (f"%(prog)s {example}" for example in FEATURED))
+    return "\n\n".join([common, examples, *others])
 
 
 def format_examples(name: str) -> str | None:

@@ -10,11 +10,12 @@ import datetime
 import itertools
 import os
 import unicodedata
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from django.core.management.base import CommandError
 
+from groupqueue.actions.glossary import OUTCOMES, REASONS, STATUSES, get_legend
 from groupqueue.common.time_formats import format_duration
 from groupqueue.core.display_names import abbreviate_ungrouped, format_payload
 from groupqueue.core.text_formatting import printable, truncate
@@ -84,7 +85,7 @@ def table(columns: Sequence[str], rows: Sequence[Sequence[Cell]], *, empty: str 
 def pairs(rows: Sequence[tuple[str, str]]) -> str:
     """Format (name, value) pairs in two columns, omitting empty values."""
     non_empty = [(name, value) for name, value in rows if value]
-    width = max(len(name) for name, _ in non_empty)
+    width = max(len(name) for name, _ in non_empty) if non_empty else 0
     return "\n".join(f"{name.ljust(width)}{_GAP}{value}" for name, value in non_empty)
 
 
@@ -116,6 +117,26 @@ def payload_excerpt(topic: str, data: Mapping[str, Any]) -> str:
         return "(hidden)"
     text = truncate(format_payload(topic, data["payload"]), MAX_PAYLOAD_LENGTH)
     return truncate(printable(text), MAX_PAYLOAD_LENGTH)
+
+
+def outcome_label(outcome: str) -> str:
+    """Return the admin's word for the outcome of a finished message."""
+    return str(OUTCOMES.get(outcome, outcome))
+
+
+def state_label(state: str) -> str:
+    """Return the admin's word for where a message is, or else for how it has ended."""
+    return str(STATUSES.get(state, outcome_label(state)))
+
+
+def reason_label(reason: str) -> str:
+    """Return the admin's wording of why a message was halted or dead-lettered."""
+    return str(REASONS.get(reason, reason))
+
+
+def legend(states: Iterable[str]) -> str:
+    """Define the given states of groups, as the admin does below its tables."""
+    return "\n".join(f"{entry.label}: {entry.definition}" for entry in get_legend(states))
 
 
 def pluralize(count: int, noun: str) -> str:

@@ -19,7 +19,9 @@ MAX_LOOKUP_CALLS = 600
 This is enough to scan about 100,000 dead letters.
 """
 
-_COLUMNS = ("message", "group", "topic")
+NAME_COLUMN = "task or topic"
+
+_COLUMNS = ("message", "group", NAME_COLUMN)
 _GROUP_COLUMNS = ("group", "tier", "state", "messages", "time", "deliveries", "worker", "reason")
 
 
@@ -42,7 +44,11 @@ def format_related(related: RelatedMessages) -> str:
         for item in related.scheduled
     )
     rows += (
-        (*message_cells(item.message.id, item.group, item.message.name), "dead", item.entry)
+        (
+            *message_cells(item.message.id, item.group, item.message.name),
+            output.state_label("dead"),
+            item.entry,
+        )
         for item in related.dead_letters
     )
     no_history = "no record of finished messages with this group or id"
@@ -61,7 +67,7 @@ def format_history(history: History, *, empty: str = "no record of finished mess
         (
             format_time(entry.finished_at),
             *message_cells(entry.id, entry.group, entry.name),
-            entry.outcome,
+            output.outcome_label(entry.outcome),
             entry.attempts,
             EMPTY_VALUE
             if entry.duration_seconds is None
@@ -88,16 +94,20 @@ def _group_row(view: GroupView, now: datetime.datetime) -> tuple[str | int, ...]
         "paused": output.relative_time(view.held_since, now),
         "halted": output.relative_time(view.held_since, now),
     }.get(view.state, output.relative_time(view.due_at, now))
+    reason = output.reason_label(view.held_reason) if view.state == "halted" else view.held_reason
+    state = view.state
+    if state == "parked" and view.paused_topic:  # Only an operator can end this wait.
+        state, since, reason = "paused", EMPTY_VALUE, f"{view.paused_topic} is paused"
     rate = f"rate {view.rate}" if view.rate else ""
     return (
         _group_name(view),
         view.tier,
-        view.state,
+        state,
         view.depth,
         since,
         view.deliveries,
         _holder(view) or EMPTY_VALUE,
-        excerpt("; ".join(filter(None, (view.held_reason, rate, view.last_error)))) or EMPTY_VALUE,
+        excerpt("; ".join(filter(None, (reason, rate, view.last_error)))) or EMPTY_VALUE,
     )
 
 

@@ -50,7 +50,8 @@ def test_lookups_cover_outbox_scheduled_messages_dead_letters_and_history(
         assert "incomplete" not in page.html
         assert GROUP not in page.html
     for arguments in (("find", "order"), ("explain", GROUP)):
-        assert {"outbox", "scheduled", "dead", "handled"} <= set(run_cli(*arguments).stdout.split())
+        words = set(run_cli(*arguments).stdout.split())
+        assert {"outbox", "scheduled", "dead-lettered", "succeeded"} <= words
     monkeypatch.setattr(listing, "MAX_SCANNED_ROWS", 1)
     assert run_cli("find", "order", "--json").document["related"]["incomplete"] == ["outbox"]
     assert run_cli("find", row_id).code == 0

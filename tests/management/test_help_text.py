@@ -7,8 +7,8 @@ import shlex
 
 import pytest
 
-from groupqueue.management.commands.group_queues import DOCTOR, SUBCOMMANDS, WATCH
-from groupqueue.management.help_text import EXAMPLES
+from groupqueue.management.commands.group_queues import DOCTOR, SUBCOMMANDS, WATCH, Command
+from groupqueue.management.help_text import COMMON, EXAMPLES
 from tests.management.conftest import COMMAND
 
 
@@ -18,7 +18,19 @@ def test_every_subcommand_is_listed_once() -> None:
     listed = re.findall(r"(?m)^ +([a-z][a-z-]+)  +\w", text)
 
     assert sorted(listed) == sorted([*SUBCOMMANDS, DOCTOR, WATCH])
+    assert listed[: len(COMMON)] == list(COMMON)
     assert "manage.py group_queues explain order-17" in text
+
+
+@pytest.mark.parametrize("options", [[], ["--no-color"]])
+def test_bare_command_prints_the_help(
+    options: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit) as exit_info:
+        Command().run_from_argv(["manage.py", "group_queues", *options])
+
+    assert exit_info.value.code == 2
+    assert "manage.py group_queues explain order-17" in capsys.readouterr().out
 
 
 def test_printed_examples_are_valid(capsys: pytest.CaptureFixture[str]) -> None:

@@ -154,7 +154,8 @@ def test_stats_text_output(helper: QueueHelper) -> None:
     result = run_cli("stats")
 
     lines = result.stdout.splitlines()
-    assert lines[0].startswith("default at ")
+    assert lines[0].endswith("1 running, 2 waiting, 1 retrying, 2 blocked")
+    assert lines[1].startswith("queue default at ")
     [total] = [line.split() for line in lines if line.startswith("all ")]
     assert total[1:7] == ["5", "1", "1", "1", "2", "6"]
     assert "halted groups: 1, dead letters: 0" in result.stdout
@@ -164,7 +165,7 @@ def test_stats_text_output(helper: QueueHelper) -> None:
 def test_stats_shows_stopped_state_and_rate_limit(helper: QueueHelper) -> None:
     plain = run_cli("stats")
     assert "stopped" not in plain.stdout
-    assert "rate" not in plain.stdout
+    assert "rate limit:" not in plain.stdout
     document = run_cli("stats", "--json").document
     assert [document[name] for name in ("stopped_since", "stopped_reason")] == [None, ""]
     assert [document[name] for name in ("rate", "group_rate")] == ["", ""]
@@ -172,7 +173,7 @@ def test_stats_shows_stopped_state_and_rate_limit(helper: QueueHelper) -> None:
     helper.queue.stop("planned\x1bmaintenance")
     helper.queue.set_rate("100/s")
 
-    _, stopped, rate, *_ = run_cli("stats").stdout.splitlines()
+    stopped, rate = run_cli("stats").stdout.splitlines()[2:4]
     assert stopped.startswith("the queue has been stopped since 2")
     assert stopped.endswith(": planned maintenance")
     assert rate == "queue rate limit: 100/s"
@@ -197,7 +198,7 @@ def test_stats_shows_configured_rates_unless_overridden(helper: QueueHelper, set
     settings.GROUPQUEUE = {"default": {"CONNECTION": connection, "RATE": rates}}
 
     result = run_cli("stats")
-    assert result.stdout.splitlines()[1:3] == [
+    assert result.stdout.splitlines()[2:4] == [
         "queue rate limit: 100/s",
         "rate limit per group: 10/m:4",
     ]
@@ -269,7 +270,7 @@ def test_group_list_shows_times_and_reasons(helper: QueueHelper) -> None:
     assert "worker-7" in rows["leased"]
     assert re.search(r"in (1 h 0|5\d) min", rows["parked"])
     assert "RuntimeError: out of paint" in rows["parked"]
-    assert "max_attempts; RuntimeError: boom" in rows["halted"]
+    assert "no attempts left; RuntimeError: boom" in rows["halted"]
     assert "data fix" in rows["paused"]
 
 
@@ -309,8 +310,8 @@ def test_explain_shows_width_and_message_counts_of_concurrent_group(helper: Queu
     assert document["state"] == "leased"
     assert "1 of 3" in document["reason"]
     rows = [line.rsplit(maxsplit=1) for line in text.splitlines()]
-    assert ["width", "3"] in rows
-    assert ["in flight", "1"] in rows
+    assert ["concurrency limit", "3"] in rows
+    assert "1 of 3 messages in flight" in text
 
 
 def test_peek_includes_in_progress_messages(helper: QueueHelper) -> None:
@@ -378,7 +379,8 @@ def test_explain_shows_state_and_reason(helper: QueueHelper) -> None:
         assert (result.code, document["group"], document["state"]) == (0, group, group)
         assert document["reason"]
         text = run_cli("explain", group).stdout
-        assert dict(line.split(maxsplit=1) for line in text.splitlines())["state"] == group
+        words = {"due": "waiting", "leased": "running", "parked": "waiting"}
+        assert text.startswith(f"Group {group} is {words.get(group, group)}")
 
 
 def test_explain_shows_lease_holder(helper: QueueHelper) -> None:
@@ -649,9 +651,9 @@ def test_explain_shows_stopped_state_and_rate_limit(helper: QueueHelper) -> None
     document = run_cli("explain", "limited", "--json").document
 
     lines = dict(line.split("  ", 1) for line in text.splitlines() if "  " in line)
-    assert lines["state"].strip() == "rate-limited"
-    assert lines["rate"].strip() == "1/h"
-    assert "planned maintenance" in lines["reason"]
+    assert text.startswith("Group limited is delayed by its rate limit")
+    assert lines["rate limit"].strip() == "1/h"
+    assert "planned maintenance" in text.splitlines()[0]
     assert lines["queue stopped"].strip().startswith("2")
     assert (document["rate"], document["stopped_reason"]) == ("1/h", "planned maintenance")
 

@@ -221,7 +221,7 @@ def test_find_prints_groups_and_messages(helper: QueueHelper) -> None:
     [message_id] = helper.publish("order-17", 1)
 
     assert "order-17" in run_cli("find", "der-1").stdout
-    assert f"{message_id}  order-17  head" in run_cli("find", message_id).stdout
+    assert f"{message_id}  order-17  first in its group" in run_cli("find", message_id).stdout
     result = run_cli("find", "no such name")
     assert (result.code, result.stdout) == (1, "")
     document = run_cli("find", message_id, "--json").document

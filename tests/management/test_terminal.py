@@ -58,7 +58,10 @@ def test_declined_prompt_changes_nothing(
         for answer in ("n\n", "\n", "", "yes please\n", "j\n"):
             type_input(monkeypatch, answer)
             result = run_cli(*command)
-            assert (result.code, "Cancelled" in result.error) == (1, True), (command, answer)
+            assert (result.code, "Nothing was changed" in result.error) == (1, True), (
+                command,
+                answer,
+            )
 
     assert dump_keys(helper) == before
 

@@ -178,7 +178,7 @@ def test_waiting_message_has_no_retry_or_due_time() -> None:
         "skip",
         "cancel",
     ]
-    assert "\ndue " not in run_cli("explain", "a").stdout
+    assert "next attempt" not in run_cli("explain", "a").stdout
     assert "topic is paused" in run_cli("retry", "a").stderr
 
 

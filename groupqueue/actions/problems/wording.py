@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
+
 from django.utils.formats import number_format
 from django.utils.translation import gettext as _
 
 from groupqueue.actions.declared_tasks import is_declared_task
 from groupqueue.common.time_formats import format_duration, format_time
-from groupqueue.core.command_lines import format_short_command
+from groupqueue.core.command_lines import format_command_line, format_short_command
 from groupqueue.core.display_names import abbreviate_group, abbreviate_ungrouped
 from groupqueue.core.inspection.snapshot import Snapshot, UnhandledTopic
 from groupqueue.core.inspection.snoozes import SnoozeSummary
@@ -16,6 +18,8 @@ from groupqueue.core.text_formatting import printable, truncate
 
 MAX_NAME_LENGTH = 60
 MAX_REASON_LENGTH = 120
+
+_COMMAND_START = re.compile(r"`group_queues ([a-z-]+)")
 
 
 def describe_snoozed(snoozed: SnoozeSummary) -> str:
@@ -93,6 +97,12 @@ def describe_clock_rollback(snapshot: Snapshot) -> str:
 def format_command(queue: str, subcommand: str, name: str = "", *arguments: str) -> str:
     """Format a `group_queues` command for use in a sentence. See `format_command_line`."""
     return f"`{format_short_command(queue, subcommand, name, *arguments)}`"
+
+
+def expand_commands(hint: str) -> str:
+    """Complete the commands from `format_command`, so that they can be pasted as they are."""
+    # The queue's option, if any, follows the part that is replaced.
+    return _COMMAND_START.sub(lambda match: f"`{format_command_line('default', match[1])}", hint)
 
 
 def format_group(group: str, name: str = "", message_id: str = "") -> str:

@@ -32,7 +32,7 @@ from groupqueue.management.base import (
     Output,
     Subcommand,
 )
-from groupqueue.management.help_text import HelpFormatter, format_examples, format_overview
+from groupqueue.management.help_text import COMMON, HelpFormatter, format_examples, format_overview
 from groupqueue.management.output import (
     escape_for_stream,
     escape_output,
@@ -68,7 +68,6 @@ class Command(BaseCommand):
         subparsers = parser.add_subparsers(
             dest="verb",
             metavar="SUBCOMMAND",
-            required=True,
             help="One of the subcommands above. Use SUBCOMMAND --help to see its options.",
         )
 
@@ -109,6 +108,7 @@ class Command(BaseCommand):
             arguments.add_old_options(subparser)
         parser.formatter_class = HelpFormatter
         parser.description = f"{self.help}\n\n{format_overview(subparsers.choices)}"
+        self._parser = parser
 
     def run_from_argv(self, argv: list[str]) -> None:
         """Run from the command line, with a distinct exit code for unexpected errors."""
@@ -125,8 +125,14 @@ class Command(BaseCommand):
             sys.exit(EXIT_INTERNAL_ERROR)
 
     @escaped_errors()
-    def handle(self, *, verb: str, **options: Any) -> None:
+    def handle(self, *, verb: str | None, **options: Any) -> None:
         """Run the subcommand, translating queue errors to exit codes."""
+        if verb is None:
+            self.stdout.write(self._parser.format_help())
+            self.stdout.flush()
+            raise CommandError(
+                f"Choose a subcommand, such as {', '.join(COMMON)}.", returncode=EXIT_USAGE
+            )
         arguments.rename_old_options(options)
         arguments.reject_double_dash_values(options)
         arguments.reject_empty_values(options)
@@ -187,7 +193,7 @@ class Command(BaseCommand):
         self.stderr.write(f"{escape_output(prompt)} [y/N] ", str, ending="")
         self.stderr.flush()
         if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-            raise CommandError("Cancelled. Nothing was changed.", returncode=EXIT_NOT_DONE)
+            raise CommandError("Not confirmed. Nothing was changed.", returncode=EXIT_NOT_DONE)
 
     def _watch(self, queue: Queue, options: Options) -> None:
         failure, iterations = None, 0

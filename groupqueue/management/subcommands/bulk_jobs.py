@@ -21,7 +21,7 @@ from groupqueue.queues import Queue
 
 _COLUMNS = (
     *("job", "submitted", "user", "action", "state", "done", "total", "failed"),
-    *("handled", "failed again", "waiting", "error"),
+    *("succeeded", "failed again", "pending", "error"),
 )
 
 

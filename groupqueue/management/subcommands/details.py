@@ -19,6 +19,7 @@ from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.core import json_output
 from groupqueue.core.inspection.history_scan import HistoryFilter
 from groupqueue.core.text_formatting import printable
+from groupqueue.core.tracebacks import trim_traceback
 from groupqueue.management import arguments, output
 from groupqueue.management.base import EXIT_NOT_DONE, Options, Output, Subcommand, allow_partial
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier, message_cells
@@ -147,7 +148,7 @@ def _format_activity(details: TopicDetails) -> str:
             rows.append(row)
     columns = (
         "last",
-        "handled",
+        "succeeded",
         "per minute",
         "declined",
         "failed",
@@ -186,16 +187,29 @@ def _format_dead_letters(details: TopicDetails) -> list[str]:
 
 def _format_summary(details: MessageDetails, document: dict[str, Any]) -> str:
     """Format a message's main facts. Most are taken from `document`, its JSON output."""
+    labels = {"topic": "task"} if details.is_task else {}
+    values = document | {"state": output.state_label(details.state)}
+    if code := _get_reason_code(details):
+        values["reason"] = output.reason_label(code)
     rows = []
     for name in ("id", "state", "reason", "group", "topic", "entry", "deliveries", "failures"):
-        value = document[name]
-        rows.append((name, "" if value is None else printable(str(value))))
+        value = values[name]
+        rows.append((labels.get(name, name), "" if value is None else printable(str(value))))
     rows += (
         ("published", format_time(details.message.published_at if details.message else None)),
         ("last error", printable(details.failure.error)),
         ("actions", ", ".join(details.actions)),
     )
     return output.pairs(rows)
+
+
+def _get_reason_code(details: MessageDetails) -> str:
+    """Return why a message was dead-lettered or halted, if it was."""
+    if details.dead_letter:
+        return details.dead_letter.reason
+    if details.state == "halted" and details.explanation:
+        return details.explanation.group.held_reason
+    return ""
 
 
 def _serialize_message(details: MessageDetails) -> dict[str, Any]:
@@ -239,7 +253,7 @@ def _format_attempts(details: MessageDetails) -> list[str]:
     tracebacks = [attempt.traceback for attempt in details.task_attempts if attempt.traceback]
     if not tracebacks:
         tracebacks = [details.failure.traceback]
-    distinct = [traceback.rstrip() for traceback in dict.fromkeys(tracebacks)]
+    distinct = [trim_traceback(text, details.name).rstrip() for text in dict.fromkeys(tracebacks)]
     return [output.table(columns, rows), *distinct]
 
 

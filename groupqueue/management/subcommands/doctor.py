@@ -11,6 +11,7 @@ from django.core.management.base import CommandParser
 from groupqueue import conf
 from groupqueue.actions.base import ActionResult
 from groupqueue.actions.problems import Problem, Severity, find_problems
+from groupqueue.actions.problems.wording import expand_commands
 from groupqueue.core import json_output
 from groupqueue.core.inspection.partial_reads import describe_skipped
 from groupqueue.core.operations.integrity import Fault, IntegrityReport, Level
@@ -274,10 +275,9 @@ def _format_report(report: Report) -> str:
             for node, shards in report.placement.shards_by_primary.items()
         ]
         parts.append(output.table(("primary", "count", "shards"), rows))
-    parts += [
-        f"{finding.level}: {printable(f'{finding.text}. {finding.hint}')} [{finding.id}]"
-        for finding in report.findings
-    ]
+    for finding in report.findings:
+        text = printable(f"{finding.text}. {expand_commands(finding.hint)}")
+        parts.append(f"{finding.level}: {text} [{finding.id}]")
     if report.repaired and report.repaired.total:
         parts.append(
             f"faults repaired: {report.repaired.total:,}\n{_fault_table(report.repaired.faults)}"

@@ -2,27 +2,20 @@
 
 from __future__ import annotations
 
-import re
-from dataclasses import replace
 from typing import get_args
 
 from django.core.management.base import CommandError, CommandParser
 
 from groupqueue import conf
 from groupqueue.actions.bulk import record_export
-from groupqueue.actions.inactive_messages import find_related
 from groupqueue.actions.statistics import get_effective_rates
-from groupqueue.common.time_formats import format_duration, format_time
+from groupqueue.common.time_formats import format_time
 from groupqueue.core import json_output
-from groupqueue.core.display_names import abbreviate_ungrouped
 from groupqueue.core.inspection.dead_letters import DeadLetter
-from groupqueue.core.inspection.explanations import Explanation
 from groupqueue.core.inspection.group_ranking import Order
-from groupqueue.core.inspection.inactive_message_search import Query
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.inspection.stored_messages import Scheduled, StoredMessage
 from groupqueue.core.operations.audit_log import Action
-from groupqueue.core.text_formatting import printable
 from groupqueue.management import arguments, output
 from groupqueue.management.base import (
     EXIT_NOT_DONE,
@@ -36,15 +29,15 @@ from groupqueue.management.base import (
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
 from groupqueue.management.subcommands.bulk_jobs import JOBS
 from groupqueue.management.subcommands.details import MESSAGE, TOPIC
+from groupqueue.management.subcommands.explain import EXPLAIN, report_empty_group
 from groupqueue.management.subcommands.outbox import OUTBOX
 from groupqueue.management.subcommands.runs import RUNS
 from groupqueue.management.subcommands.search import ERRORS, FIND
 from groupqueue.management.subcommands.stats import STATS, TOPICS, status_lines
 from groupqueue.management.subcommands.workers import WORKERS
 from groupqueue.management.tables import (
-    MAX_LOOKUP_CALLS,
+    NAME_COLUMN,
     format_history,
-    format_related,
     group_table,
 )
 from groupqueue.payloads.export import export_dead_letters
@@ -52,10 +45,9 @@ from groupqueue.queues import Queue
 from groupqueue.queues.base import MAX_PAGE_SIZE
 
 STATES = {"due": "waiting", "leased": "leased", "parked": "parked", "held": "held"}
-MAX_RELATED = 10
 
-_DEAD_LETTER_COLUMNS = ("entry", "group", "topic", "reason", "time", "deliveries", "error")
-_MESSAGE_COLUMNS = ("index", "id", "topic", "published", "bytes")
+_DEAD_LETTER_COLUMNS = ("entry", "group", NAME_COLUMN, "reason", "time", "deliveries", "error")
+_MESSAGE_COLUMNS = ("index", "id", NAME_COLUMN, "published", "bytes")
 
 
 @allow_partial
@@ -82,19 +74,6 @@ def groups(queue: Queue, options: Options) -> Output:
     )
 
 
-def explain(queue: Queue, options: Options) -> Output:
-    """Explain a group's current state."""
-    queue = queue.partial()  # Only the group's own shard has to be available.
-    options = {**options, "group": _expand_short_id(queue, options["group"])}
-    related = find_related(queue, Query(options["group"], MAX_RELATED, max_calls=MAX_LOOKUP_CALLS))
-    explanation = _add_topic(queue.explain(options["group"]), queue, options["group"])
-    result = Output(
-        document=json_output.explanation_to_dict(explanation) | {"related": related.to_dict()},
-        text=f"{output.pairs(_explanation_rows(explanation))}\n\n{format_related(related)}".rstrip(),
-    )
-    return _group_not_found(queue, options, result) if explanation.state == "empty" else result
-
-
 def peek(queue: Queue, options: Options) -> Output:
     """List a group's messages in delivery order."""
     start, with_payloads = options["start"], options["payloads"]
@@ -117,30 +96,7 @@ def peek(queue: Queue, options: Options) -> Output:
         text=output.table(columns, rows, empty="no messages")
         + f"\n{len(rows):,} of {page.depth:,} messages",
     )
-    return result if page.depth else _group_not_found(queue, options, result)
-
-
-def _expand_short_id(queue: Queue, name: str) -> str:
-    """Return the group that other subcommands print as "…1234abcd", or else the name itself."""
-    match = re.fullmatch(r"…?([0-9a-f]{8})", name)
-    if not match or queue.explain(name).state != "empty":  # A group may really have this name.
-        return name
-    ending = match[1]
-    found = {view.group for view in queue.find(ending).groups}
-    groups = [group for group in found if abbreviate_ungrouped(group).endswith(ending)]
-    return groups[0] if len(groups) == 1 else name
-
-
-def _group_not_found(queue: Queue, options: Options, result: Output) -> Output:
-    """Add an error and a non-zero exit code to the output, and suggest similar group names."""
-    similar = queue.partial().suggest_groups(options["group"])
-    suggestion = f" Similar groups: {', '.join(map(identifier, similar))}" if similar else ""
-    return replace(
-        result,
-        document=result.document | {"alike": similar},
-        error=f"Group {identifier(options['group'])} has no messages waiting.{suggestion}",
-        exit_code=EXIT_NOT_DONE,
-    )
+    return result if page.depth else report_empty_group(queue, options["group"], result)
 
 
 @allow_partial
@@ -179,7 +135,7 @@ def scheduled(queue: Queue, options: Options) -> Output:
             "messages": [json_output.scheduled_to_dict(message) for message in page.messages],
         },
         text=output.table(
-            ("id", "group", "topic", "due at"),
+            ("id", "group", NAME_COLUMN, "due at"),
             [_scheduled_row(message) for message in page.messages],
             empty="no scheduled messages",
         )
@@ -304,12 +260,7 @@ READ_SUBCOMMANDS = (
         add_arguments=_add_history_arguments,
     ),
     ERRORS,
-    Subcommand(
-        name="explain",
-        help="Explain a group's current state.",
-        handle=explain,
-        add_arguments=arguments.add_group,
-    ),
+    EXPLAIN,
     Subcommand(
         name="peek",
         help="List a group's messages in delivery order.",
@@ -356,54 +307,6 @@ def _get_all_held(queue: Queue) -> list[GroupView]:
     return sorted(views.values(), key=sort_key)
 
 
-def _add_topic(explanation: Explanation, queue: Queue, group: str) -> Explanation:
-    """Add the topic of the halted or first message, which the group's state may not include."""
-    view = explanation.group
-    # In a concurrent group, the subgroups come before the head.
-    for message in queue.peek(group, limit=min(view.started + 1, MAX_PAGE_SIZE)).messages:
-        if message.id == (explanation.halted_id or view.head_id) and message.topic:
-            return replace(explanation, group=replace(view, topic=message.topic, name=message.name))
-    return explanation
-
-
-def _explanation_rows(explanation: Explanation) -> list[tuple[str, str]]:
-    view = explanation.group
-    fields = sorted(explanation.holder.keys() - {"behind", "peer", "running"})  # Internal fields.
-    holder = " ".join(f"{name}={explanation.holder[name]}" for name in fields)
-    ahead = (
-        f"{explanation.groups_ahead:,} with a longer wait,"
-        f" {explanation.groups_above:,} with a higher priority"
-    )
-    return [
-        ("group", printable(view.group)),
-        ("state", explanation.state),
-        ("reason", printable(explanation.reason)),
-        ("shard", "" if explanation.shard is None else str(explanation.shard)),
-        ("tier", str(view.tier) if view.depth else ""),
-        ("messages", f"{view.depth:,}"),
-        ("width", str(view.width or "")),
-        ("in flight", f"{view.in_flight:,}" if view.width else ""),
-        ("head", printable(view.head_id)),
-        ("halted message", printable(explanation.halted_id) if view.halted else ""),
-        ("topic", printable(view.name)),
-        ("published", format_time(view.head_published_at)),
-        ("due", format_time(view.due_at) if view.depth and not view.paused_topic else ""),
-        ("waiting for", format_duration(view.wait_seconds) if explanation.state == "due" else ""),
-        ("groups ahead", ahead if explanation.state == "due" else ""),
-        ("held since", format_time(view.held_since)),
-        ("rate", printable(view.rate)),
-        ("queue stopped", format_time(explanation.stopped_since)),
-        ("holder", printable(f"{view.holder} {holder}".strip())),
-        ("leased since", format_time(explanation.leased_since)),
-        ("lease ends in", format_duration(view.lease_left_seconds) if view.token else ""),
-        ("token", str(view.token or "")),
-        ("deliveries", f"{view.deliveries:,}" if view.deliveries else ""),
-        ("interruptions", f"{view.interruptions:,}" if view.interruptions else ""),
-        ("failures", f"{view.failures:,}" if view.failures else ""),
-        ("last error", excerpt(view.last_error, 500)),
-    ]
-
-
 def _message_cells(message: StoredMessage) -> tuple[str | int, ...]:
     return (
         identifier(message.id),
@@ -424,11 +327,17 @@ def _dead_letter_row(dead_letter: DeadLetter) -> tuple[str | int, ...]:
         dead_letter.entry,
         output.group_name(dead_letter.group, dead_letter.message.id) or EMPTY_VALUE,
         identifier(dead_letter.message.name) or EMPTY_VALUE,
-        excerpt(dead_letter.reason, 30),
+        _format_reason(dead_letter.reason),
         format_time(dead_letter.died_at),
         dead_letter.deliveries,
         excerpt(dead_letter.error) or EMPTY_VALUE,
     )
+
+
+def _format_reason(reason: str) -> str:
+    """Format a dead letter's reason, with the code that --reason selects it by."""
+    label = output.reason_label(reason)
+    return excerpt(reason, 30) if label == reason else f"{label} ({reason})"
 
 
 def _scheduled_row(scheduled: Scheduled) -> tuple[str, ...]:

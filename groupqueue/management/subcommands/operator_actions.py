@@ -29,6 +29,13 @@ from groupqueue.management import arguments
 from groupqueue.management.base import Options, Subcommand, action_handler
 from groupqueue.management.output import excerpt, identifier, pluralize
 from groupqueue.management.subcommands.bulk_jobs import STOP_JOB
+from groupqueue.management.subcommands.consequences import (
+    ARGUMENTS_REMAIN,
+    GROUPS_CONTINUE,
+    append_consequence,
+    describe_continuation,
+    look_up,
+)
 from groupqueue.management.subcommands.edit_payload import EDIT
 from groupqueue.management.subcommands.outbox import KEPT_ROWS, OUTBOX_DELETE, OUTBOX_RETRY, RELAY
 from groupqueue.management.subcommands.periodic import SCHEDULE
@@ -38,6 +45,8 @@ from groupqueue.management.subcommands.results import DROP_RESULTS
 from groupqueue.management.subcommands.runs import RUN_AGAIN
 from groupqueue.management.tables import MAX_LOOKUP_CALLS
 from groupqueue.queues import Queue
+
+_PURGED_GROUP_CONTINUES = "Messages that join the group later will run, unless it is paused."
 
 
 @action_handler
@@ -76,7 +85,9 @@ def _retry_topic(context: ActionContext, options: Options) -> ActionResult:
 
 @action_handler
 def _cancel_topic(context: ActionContext, options: Options) -> ActionResult:
-    return topics.submit_job(context, "cancel", options["topic"], per_second=options["per_second"])
+    per_second = options["per_second"]
+    result = topics.submit_job(context, "cancel", options["topic"], per_second=per_second)
+    return append_consequence(result, GROUPS_CONTINUE)
 
 
 @action_handler
@@ -106,7 +117,8 @@ def _set_tier(context: ActionContext, options: Options) -> ActionResult:
 
 @action_handler
 def _skip(context: ActionContext, options: Options) -> ActionResult:
-    return groups.skip(context, options["group"], options["id"])
+    continuation = _read_continuation(context.queue, options)
+    return append_consequence(groups.skip(context, options["group"], options["id"]), continuation)
 
 
 @action_handler
@@ -118,13 +130,17 @@ def _release(context: ActionContext, options: Options) -> ActionResult:
 @action_handler
 def _purge(context: ActionContext, options: Options) -> ActionResult:
     if options["all"]:
-        return purging.purge_all(context, options.get("confirmed_contents"))
-    return groups.purge(context, options["group"], options.get("confirmed_cutoff"))
+        result = purging.purge_all(context, options.get("confirmed_contents"))
+        return append_consequence(result, GROUPS_CONTINUE)
+    result = groups.purge(context, options["group"], options.get("confirmed_cutoff"))
+    return append_consequence(result, _PURGED_GROUP_CONTINUES)
 
 
 @action_handler
 def _cancel(context: ActionContext, options: Options) -> ActionResult:
-    return cancellation.cancel(context, options["id"], options["group"] or "")
+    continuation = _read_continuation(context.queue, options)
+    result = cancellation.cancel(context, options["id"], options["group"] or "")
+    return append_consequence(result, continuation)
 
 
 @action_handler
@@ -162,6 +178,17 @@ def _drop(context: ActionContext, options: Options) -> ActionResult:
     return bulk.drop(context, selection)
 
 
+def _read_continuation(queue: Queue, options: Options) -> str:
+    """Say what runs once a message is removed. Afterwards, that may already have finished."""
+    if options["json"]:
+        return ""
+    return describe_continuation(queue, look_up(queue, options["id"], options["group"] or ""))
+
+
+def _join(*lines: str) -> str:
+    return "\n".join(filter(None, lines))
+
+
 # Confirmation prompts ------------------------------------------------------------------
 # Prompts set the "confirmed_*" options so that an action affects only what the user confirmed.
 
@@ -180,12 +207,18 @@ def _resume_prompt(queue: Queue, options: Options) -> str:
         return ""
     count = pluralize(len(halted), "halted group")
     rate = f" at {options['per_second']:g} per second" if options["per_second"] else ""
-    return f"Resume {count} ({bulk.describe_filter(selection)}){rate}?"
+    return _join(
+        "Each group retries its failed message, and then runs the later ones.",
+        f"Resume {count} ({bulk.describe_filter(selection)}){rate}?",
+    )
 
 
-def _skip_prompt(_: Queue, options: Options) -> str:
+def _skip_prompt(queue: Queue, options: Options) -> str:
     message_id, group = identifier(options["id"]), identifier(options["group"])
-    return f"Move message {message_id} in group {group} to the dead letters?"
+    return _join(
+        describe_continuation(queue, look_up(queue, options["id"], options["group"])),
+        f"Move message {message_id} in group {group} to the dead letters?",
+    )
 
 
 def _release_prompt(queue: Queue, options: Options) -> str:
@@ -194,7 +227,7 @@ def _release_prompt(queue: Queue, options: Options) -> str:
     return (
         f"Release the lease on group {identifier(options['group'])}"
         f" ({excerpt(explanation.reason)})? The current handler may keep running while another"
-        " worker handles the same message."
+        " worker handles the same message, unless it was cancelled, and then the later ones."
     )
 
 
@@ -202,9 +235,12 @@ def _purge_all_prompt(queue: Queue, options: Options) -> str:
     contents = options["confirmed_contents"] = purging.read_contents(queue)
     if not contents.messages:
         return ""
-    return (
+    return _join(
         f"Queue {queue.name} has {pluralize(len(contents.messages), 'message')}"
-        f" ({contents.describe()}). Permanently delete all that aren't running?"
+        f" ({contents.describe()}).",
+        GROUPS_CONTINUE,
+        ARGUMENTS_REMAIN,
+        "Delete all that aren't running?",
     )
 
 
@@ -214,11 +250,24 @@ def _purge_prompt(queue: Queue, options: Options) -> str:
     explanation = queue.explain(options["group"])
     options["confirmed_cutoff"] = explanation.cutoff
     depth, group = count_purgeable(explanation.group), identifier(options["group"])
-    return f"Permanently delete {pluralize(depth, 'message')} in group {group}?" if depth else ""
+    if not depth:
+        return ""
+    question = f"Delete {pluralize(depth, 'message')} in group {group}?"
+    return _join(_PURGED_GROUP_CONTINUES, ARGUMENTS_REMAIN, question)
 
 
-def _cancel_prompt(_: Queue, options: Options) -> str:
-    return f"Permanently cancel message {identifier(options['id'])}?"
+def _cancel_prompt(queue: Queue, options: Options) -> str:
+    details = look_up(queue, options["id"], options["group"] or "")
+    subject = f"{'task' if details.is_task else 'message'} {identifier(details.id)}"
+    if details.name:
+        subject += f" ({identifier(details.name)})"
+    is_stoppable = details.is_task and details.state == "running"
+    may_be_task = details.is_task or not details.message
+    return _join(
+        describe_continuation(queue, details),
+        ARGUMENTS_REMAIN if may_be_task else "",
+        f"Ask the running {subject} to stop?" if is_stoppable else f"Cancel {subject}?",
+    )
 
 
 def _cancel_topic_prompt(queue: Queue, options: Options) -> str:
@@ -227,7 +276,8 @@ def _cancel_topic_prompt(queue: Queue, options: Options) -> str:
     max_scanned = MAX_LOOKUP_CALLS * MAX_LISTED_PER_CALL
     read = read_unfinished(queue.shards, topic, codec, max_scanned, {}, has_halted=True)
     counts = describe_unfinished(queue.run(read))
-    return f"{counts} Permanently cancel all waiting messages of {identifier(topic)}?"
+    question = f"Cancel all waiting messages of {identifier(topic)}?"
+    return _join(counts, GROUPS_CONTINUE, ARGUMENTS_REMAIN, question)
 
 
 def _drop_prompt(queue: Queue, options: Options) -> str:
@@ -238,9 +288,10 @@ def _drop_prompt(queue: Queue, options: Options) -> str:
         return ""
     options["confirmed_until"] = newest.until
     options["confirmed_cutoff"] = bulk.get_shard_cutoff(queue)
-    return (
-        f"The queue has {pluralize(newest.total, 'dead letter')}. Permanently delete the selected"
-        f" dead letters ({bulk.describe_filter(selection)})?"
+    return _join(
+        f"The queue has {pluralize(newest.total, 'dead letter')}.",
+        ARGUMENTS_REMAIN,
+        f"Delete the selected dead letters ({bulk.describe_filter(selection)})?",
     )
 
 
@@ -370,7 +421,7 @@ WRITE_SUBCOMMANDS = (
     ),
     Subcommand(
         name="resume",
-        help="Resume one group, or many halted groups at once.",
+        help="Resume a paused group, or retry many halted groups at once.",
         handle=_resume,
         add_arguments=_add_resume_arguments,
         get_prompt=_resume_prompt,
@@ -378,7 +429,7 @@ WRITE_SUBCOMMANDS = (
     ),
     Subcommand(
         name="retry",
-        help="Retry a group's failed message immediately.",
+        help="Retry a group's failed task or message now.",
         handle=_retry,
         add_arguments=arguments.add_group,
     ),
@@ -429,7 +480,7 @@ WRITE_SUBCOMMANDS = (
     ),
     Subcommand(
         name="skip",
-        help="Move a group's first message to the dead letters.",
+        help="Dead-letter a group's first message, so that the later ones run.",
         handle=_skip,
         add_arguments=_add_skip_arguments,
         get_prompt=_skip_prompt,

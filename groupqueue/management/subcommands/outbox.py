@@ -26,6 +26,8 @@ from groupqueue.management.base import (
     render_result,
 )
 from groupqueue.management.output import excerpt, identifier, pluralize
+from groupqueue.management.subcommands.consequences import GROUPS_CONTINUE, append_consequence
+from groupqueue.management.tables import NAME_COLUMN
 from groupqueue.outbox.backlog import Backlog, get_backlog, get_outbox_databases
 from groupqueue.outbox.listing import STATES, OutboxRow, list_rows
 from groupqueue.payloads.visibility import get_visible_data
@@ -33,7 +35,7 @@ from groupqueue.queues import PartialQueue, Queue
 
 MAX_PROMPT_ROWS = 20
 
-_COLUMNS = ("id", "group", "topic", "published", "state", "reason")
+_COLUMNS = ("id", "group", NAME_COLUMN, "published", "state", "reason")
 
 
 def _list(queue: Queue, options: Options) -> Output:
@@ -70,6 +72,11 @@ def _read_payloads(queue: Queue, rows: Sequence[OutboxRow]) -> dict[OutboxRow, d
     return {row: get_visible_data(queue.name, content) for row, content in contents.items()}
 
 
+@action_handler
+def _delete(context: ActionContext, options: Options) -> ActionResult:
+    return append_consequence(outbox.delete(context, options["ids"]), GROUPS_CONTINUE)
+
+
 def _delete_prompt(queue: Queue, options: Options) -> str:
     rows = list_rows(queue.name, ids=options["ids"], limit=MAX_PROMPT_ROWS).rows
     lines = [
@@ -78,7 +85,7 @@ def _delete_prompt(queue: Queue, options: Options) -> str:
         for row, data in _read_payloads(queue, rows).items()
     ]
     count = pluralize(len(set(options["ids"])), "message")
-    return f"{''.join(lines)}Permanently delete {count} from the outbox?"
+    return f"{''.join(lines)}{GROUPS_CONTINUE}\nPermanently delete {count} from the outbox?"
 
 
 def _add_list_arguments(parser: CommandParser) -> None:
@@ -110,7 +117,7 @@ OUTBOX_RETRY = Subcommand(
 OUTBOX_DELETE = Subcommand(
     name="outbox-delete",
     help="Delete outbox messages without sending them.",
-    handle=action_handler(lambda context, options: outbox.delete(context, options["ids"])),
+    handle=_delete,
     add_arguments=_add_ids,
     get_prompt=_delete_prompt,
 )
@@ -143,12 +150,12 @@ def _kept_rows_prompt(queue: Queue, options: Options) -> str:
     if options["choice"] == "adopt":
         return (
             f"Deliver the messages of queue {queue.name} that only the database has ({databases})?"
-            " If it is a copy, they will be handled here as well as in the original."
+            " If it is a copy, they will run here as well as in the original."
         )
     rows = "all kept and unsent rows" if options["all"] else "the copied or leftover rows"
     return (
         f"Permanently delete {rows} of queue {queue.name} in the database ({databases})? Messages"
-        " that Redis lacks will never be handled."
+        " that Redis lacks will never run, and their groups will continue without them."
     )
 
 
@@ -191,7 +198,7 @@ def _add_relay_arguments(parser: CommandParser) -> None:
         "--rejected",
         choices=("retry", "drop"),
         help='What to do with messages that the queue rejected: "retry" retries them and "drop"'
-        " deletes them.",
+        " deletes them, so that later messages in their groups run without them.",
     )
 
 

@@ -5,9 +5,11 @@ from __future__ import annotations
 from django.core.management.base import CommandParser
 
 from groupqueue.actions import scheduled_messages
+from groupqueue.actions.glossary import SKIPPED_TICKS
 from groupqueue.actions.last_runs import read_last_runs
 from groupqueue.common.time_formats import format_time
 from groupqueue.core import json_output
+from groupqueue.core.command_lines import format_command_line
 from groupqueue.core.periodic_schedules import ScheduleStatus
 from groupqueue.management import output
 from groupqueue.management.base import (
@@ -22,7 +24,17 @@ from groupqueue.management.output import EMPTY_VALUE, identifier
 from groupqueue.periodic import HALTED_HINT, upcoming
 from groupqueue.queues import Queue
 
-_COLUMNS = ("topic", "group", "schedule", "next", "last", "outcome", "state", "backlog", "last run")
+_COLUMNS = (
+    "topic",
+    "group",
+    "schedule",
+    "next",
+    "last",
+    "last tick",
+    "state",
+    "backlog",
+    "last run",
+)
 
 
 def schedule(queue: Queue, options: Options) -> Output:
@@ -43,8 +55,11 @@ def _list_schedules(queue: Queue, _: Options) -> Output:
         for status in statuses
     ]
     text = output.table(_COLUMNS, rows, empty="no periodic messages")
-    if halted := [identifier(status.topic) for status in statuses if status.state == "halted"]:
-        text += f"\n\nHalted: {', '.join(halted)}. {HALTED_HINT}"
+    if halted := [status for status in statuses if status.state == "halted"]:
+        names = ", ".join(identifier(status.topic) for status in halted)
+        text += f"\n\nHalted: {names}. {HALTED_HINT}"
+        for group in dict.fromkeys(status.group for status in halted):
+            text += f"\n  {format_command_line(queue.name, 'retry', group)}"
     return Output(
         document={"schedules": documents},
         text=text,
@@ -58,7 +73,7 @@ def _row(status: ScheduleStatus) -> tuple[str, ...]:
         status.times,
         format_time(status.next_at) or EMPTY_VALUE,
         format_time(status.last_at) or EMPTY_VALUE,
-        status.became or EMPTY_VALUE,
+        str(SKIPPED_TICKS.get(status.became, status.became)) or EMPTY_VALUE,
         status.state,
         EMPTY_VALUE if status.backlog is None else f"{status.backlog:,}",
     )

@@ -21,10 +21,11 @@ from groupqueue.management.base import (
     action_handler,
     allow_partial,
 )
+from groupqueue.management.tables import NAME_COLUMN
 from groupqueue.payloads.visibility import get_visible_data
 from groupqueue.queues import Queue
 
-_COLUMNS = ("finished", "message", "group", "topic", "outcome", "duration")
+_COLUMNS = ("finished", "message", "group", NAME_COLUMN, "outcome", "duration")
 
 
 @allow_partial
@@ -92,7 +93,7 @@ def _format_row(run: Run) -> list[str]:
     if entry.duration_seconds is not None:
         duration = format_duration(entry.duration_seconds, milliseconds=True)
     names = output.message_cells(entry.id, entry.group, entry.name)
-    return [format_time(entry.finished_at), *names, entry.outcome, duration]
+    return [format_time(entry.finished_at), *names, output.outcome_label(entry.outcome), duration]
 
 
 def _format_call(run: Run, data: dict[str, Any]) -> str:
@@ -110,7 +111,12 @@ def _add_runs_arguments(parser: CommandParser) -> None:
     )
     parser.add_argument("--topic", help="Only list runs with this topic or task path.")
     parser.add_argument("--name", help="Only list runs whose topic or task path contains NAME.")
-    parser.add_argument("--outcome", choices=OUTCOMES, help="Only list runs with this outcome.")
+    parser.add_argument(
+        "--outcome",
+        choices=OUTCOMES,
+        help='Only list runs with this outcome. Use "handled" for those that succeeded, and "dead"'
+        " for those that failed.",
+    )
     parser.add_argument(
         "--since",
         type=arguments.time_or_age,

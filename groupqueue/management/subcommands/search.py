@@ -35,16 +35,17 @@ from groupqueue.management.base import (
     allow_partial,
 )
 from groupqueue.management.output import EMPTY_VALUE, excerpt, group_name, identifier, message_cells
-from groupqueue.management.tables import MAX_LOOKUP_CALLS, format_related, group_table
+from groupqueue.management.tables import MAX_LOOKUP_CALLS, NAME_COLUMN, format_related, group_table
 from groupqueue.payloads.search import SOURCES, search_payloads
 from groupqueue.payloads.visibility import get_visible_data
 from groupqueue.queues import Queue
 
 _RUNS_HINT = "To search the arguments of finished tasks, use `group_queues runs TEXT`."
+_LOCATIONS = {"head": "first in its group", "started": "running"}
 _MESSAGE_COLUMNS = ("message", "group", "state", "position")
-_MATCH_COLUMNS = ("message", "group", "topic", "state", "entry", "payload")
-_ERROR_COLUMNS = ("topic", "error", "retrying", "halted", "first seen", "last seen", "example")
-_DEAD_LETTER_COLUMNS = ("task or topic", "dead letters", "first seen", "last seen", "latest error")
+_MATCH_COLUMNS = ("message", "group", NAME_COLUMN, "state", "entry", "payload")
+_ERROR_COLUMNS = (NAME_COLUMN, "error", "retrying", "halted", "first seen", "last seen", "example")
+_DEAD_LETTER_COLUMNS = (NAME_COLUMN, "dead letters", "first seen", "last seen", "latest error")
 
 
 @allow_partial
@@ -61,9 +62,13 @@ def find(queue: Queue, options: Options) -> Output:
     details = None if is_found else find_by_id(queue.partial(), text)
     fields = ("id", "group", "name", "state")
     message = {name: getattr(details, name) for name in fields} if details else None
+    rows = []
+    if details:
+        state = output.state_label(details.state)
+        rows.append(message_cells(details.id, details.group, details.name, state))
     parts = [
-        output.table(fields, [message_cells(*message.values())] if message else []),
-        output.table(("task or topic",), [(printable(name),) for name in topics]),
+        output.table(("id", "group", NAME_COLUMN, "state"), rows),
+        output.table((NAME_COLUMN,), [(printable(name),) for name in topics]),
         "To list their runs, use `group_queues runs --name TEXT`." if topics else "",
         group_table(result.groups, datetime.datetime.now(datetime.UTC), empty=""),
         output.table(_MESSAGE_COLUMNS, list(map(_message_row, result.messages))),
@@ -198,7 +203,7 @@ def _find_in_payloads(queue: Queue, options: Options) -> Output:
     rows = [
         (
             *message_cells(match.message.id, match.group, match.message.name),
-            match.status,
+            output.state_label(match.status),
             match.entry or EMPTY_VALUE,
             printable(match.excerpt),
         )
@@ -230,7 +235,8 @@ def _find_in_payloads(queue: Queue, options: Options) -> Output:
 
 def _message_row(location: MessageLocation) -> tuple[str, ...]:
     position = f"{location.ahead:,} messages ahead" if location.ahead else location.entry
-    return *message_cells(location.id, location.group), location.kind, position or EMPTY_VALUE
+    state = _LOCATIONS.get(location.kind) or output.state_label(location.kind)
+    return *message_cells(location.id, location.group), state, position or EMPTY_VALUE
 
 
 def _error_row(kind: ErrorKind) -> tuple[str | int, ...]:

@@ -7,16 +7,20 @@ from typing import Any
 
 from django.core.management.base import CommandParser
 
+from groupqueue.actions.glossary import COUNTERS
 from groupqueue.actions.problems import wording
 from groupqueue.actions.statistics import serialize_stats
 from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.conf import get_config
 from groupqueue.core import json_output
+from groupqueue.core.command_lines import format_command_line
+from groupqueue.core.inspection.message_counts import GROUPS_PER_LIST, count_messages
 from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.management import arguments, output
 from groupqueue.management.base import EXIT_EXCEEDED, Options, Output, Subcommand, allow_partial
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
 from groupqueue.management.subcommands.workers import format_workers
+from groupqueue.management.tables import NAME_COLUMN
 from groupqueue.outbox.backlog import Backlog, get_backlog
 from groupqueue.queues import Queue
 
@@ -26,7 +30,7 @@ _TIER_COLUMNS = ("tier", "groups", "due", "leased", "parked", "held", "messages"
 @allow_partial
 def stats(queue: Queue, options: Options) -> Output:
     """Count groups, messages and workers. Fail if a --max-* limit is exceeded."""
-    snapshot = queue.snapshot(limit=1)
+    snapshot = queue.snapshot(limit=1 if options["json"] else GROUPS_PER_LIST)
     backlog = get_backlog(queue.name)
     document = serialize_stats(queue, snapshot, backlog)
     exceeded = _get_exceeded_limits(document, options)
@@ -36,7 +40,7 @@ def stats(queue: Queue, options: Options) -> Output:
     )
     return Output(
         document=document | {"exceeded": exceeded},
-        text=_format_stats(queue, snapshot, document, backlog),
+        text="" if options["json"] else _format_stats(queue, snapshot, document, backlog),
         error=problem,
         exit_code=EXIT_EXCEEDED if exceeded else 0,
     )
@@ -50,7 +54,7 @@ def topics(queue: Queue, _: Options) -> Output:
     note = "\nthe counts are estimated from a sample; rare topics may be missing" if rows else ""
     return Output(
         document={"is_estimate": True, "topics": list(map(json_output.to_dict, backlog))},
-        text=output.table(("topic", "messages"), rows, empty="no messages") + note,
+        text=output.table((NAME_COLUMN, "messages"), rows, empty="no messages") + note,
     )
 
 
@@ -93,7 +97,7 @@ def _add_limits(parser: CommandParser) -> None:
 
 STATS = Subcommand(
     name="stats",
-    help="Count groups, messages, dead letters and workers.",
+    help="Count what is running, waiting, retrying and blocked.",
     handle=stats,
     add_arguments=_add_limits,
 )
@@ -132,14 +136,12 @@ def _format_stats(
 ) -> str:
     rows = [_totals_row(str(tier["tier"]), tier) for tier in document["tiers"]]
     rows.append(_totals_row("all", document["totals"]))
-    counters = ", ".join(
-        f"{identifier(name)} {count:,}" for name, count in sorted(snapshot.counters.items())
-    )
+    counters = _format_counters(snapshot)
     return "\n\n".join(
         (
             "\n".join(
                 (
-                    f"{queue.name} at {format_time(snapshot.taken_at)}",
+                    *_summary_lines(queue, snapshot),
                     *status_lines(snapshot, document),
                     *_data_loss_lines(queue, snapshot),
                     *_resharding_lines(queue),
@@ -147,15 +149,52 @@ def _format_stats(
                     *map(wording.describe_unhandled, snapshot.unhandled),
                     *map(wording.describe_paused, snapshot.paused_topics),
                     *([wording.describe_snoozed(snapshot.snoozed)] if snapshot.snoozed else []),
+                    *_halted_lines(queue, snapshot),
                     *_outbox_lines(backlog or Backlog()),
                 )
             ),
             output.table(_TIER_COLUMNS, rows),
             *_shard_table(document.get("shards", ())),
+            output.legend(_TIER_COLUMNS),
             f"halted groups: {snapshot.halted:,}, dead letters: {snapshot.dead_letters:,}\n"
             + (counters or ("" if snapshot.unavailable_shards else "nothing published yet")),
             format_workers([*snapshot.workers, *snapshot.lost_workers], snapshot),
         )
+    )
+
+
+def _summary_lines(queue: Queue, snapshot: Snapshot) -> list[str]:
+    counts = queue.run(count_messages(queue.shards, queue.partial().skipped, snapshot))
+    summary = (
+        f"Tasks and messages: {counts.running:,} running, {counts.waiting:,} waiting,"
+        f" {counts.retrying:,} retrying, {counts.blocked:,} blocked"
+    )
+    lines = [
+        summary if counts.is_exact else f"{summary} (estimated)",
+        f"queue {queue.name} at {format_time(snapshot.taken_at)}",
+    ]
+    if snapshot.scheduled:
+        lines.append(f"scheduled for later: {snapshot.scheduled:,}")
+    return lines
+
+
+def _halted_lines(queue: Queue, snapshot: Snapshot) -> list[str]:
+    if not snapshot.halted:
+        return []
+    groups = [view.group for view in snapshot.held if view.state == "halted"]
+    if snapshot.halted == len(groups) == 1:
+        command = format_command_line(queue.name, "explain", groups[0])
+        return [f"1 group is halted; to see why, run: {command}"]
+    return [f"groups are halted; to see why, run: {format_command_line(queue.name, 'errors')}"]
+
+
+def _format_counters(snapshot: Snapshot) -> str:
+    """List the lifetime counters with the admin's labels. Those without a label come last."""
+    names = [name for name in COUNTERS if name in snapshot.counters]
+    names += sorted(snapshot.counters.keys() - COUNTERS.keys())
+    return ", ".join(
+        f"{identifier(str(COUNTERS.get(name, name)).lower())} {snapshot.counters[name]:,}"
+        for name in names
     )
 
 

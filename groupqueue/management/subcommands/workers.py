@@ -19,6 +19,7 @@ from groupqueue.core.inspection.worker_status import get_state, is_unresponsive
 from groupqueue.management import output
 from groupqueue.management.base import EXIT_NOT_DONE, Options, Output, Subcommand, allow_partial
 from groupqueue.management.output import EMPTY_VALUE, Cell, excerpt, group_name, identifier
+from groupqueue.management.tables import NAME_COLUMN
 from groupqueue.queues import Queue
 
 MAX_GROUPS_SHOWN = 3
@@ -99,7 +100,7 @@ def _format_report(
         )
         for call in report.calls
     ]
-    lines.append(output.table(("topic", "messages", "running for", "groups"), rows))
+    lines.append(output.table((NAME_COLUMN, "messages", "running for", "groups"), rows))
     if report.call_count is None and not report.is_complete:
         lines.append("only the longest-running messages are known")
     elif (report.call_count or 0) > len(rows):

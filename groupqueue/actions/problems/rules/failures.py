@@ -58,17 +58,31 @@ def check_failures(evidence: Evidence) -> Iterator[Problem]:
 
 
 def _check_halted(evidence: Evidence) -> Iterator[Problem]:
-    queue = evidence.config.name
     if evidence.snapshot.halted:
-        hint = _(
-            "Run %(errors)s to see why they halted. Fix the cause and run %(resume)s, or skip their"
-            " failed messages."
-        ) % {
-            "errors": format_command(queue, "errors"),
-            "resume": format_command(queue, "resume --all"),
-        }
         text = _("halted groups: %s") % format_count(evidence.snapshot.halted)
-        yield Problem("halted", "warning", text, hint, "errors")
+        yield Problem("halted", "warning", text, _advise_on_halted(evidence), "errors")
+
+
+def _advise_on_halted(evidence: Evidence) -> str:
+    queue = evidence.config.name
+    listed = (view.group for view in evidence.snapshot.held if view.state == "halted")
+    group = next(listed, "GROUP")  # Thousands of paused groups can hide the halted ones.
+    commands = {
+        "explain": format_command(queue, "explain", group),
+        "retry": format_command(queue, "retry", group),
+        "errors": format_command(queue, "errors"),
+        "resume": format_command(queue, "resume --all"),
+    }
+    hint = _(
+        "Run %(errors)s to see why they halted. Fix the cause, then retry one with %(retry)s or all"
+        " with %(resume)s, or skip their failed messages."
+    )
+    if evidence.snapshot.halted == 1:
+        hint = _(
+            "Run %(explain)s to see why. Fix the cause and run %(retry)s, or skip the failed"
+            " message."
+        )
+    return hint % commands
 
 
 def _check_unhandled(evidence: Evidence) -> Iterator[Problem]:

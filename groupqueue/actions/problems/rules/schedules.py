@@ -19,7 +19,6 @@ from groupqueue.conf import is_silenced
 from groupqueue.core.periodic_schedules import Schedule, ScheduleStatus
 from groupqueue.core.text_formatting import printable
 from groupqueue.handlers import registered
-from groupqueue.periodic import HALTED_HINT
 
 
 def check_schedules(evidence: Evidence) -> Iterator[Problem]:
@@ -47,7 +46,11 @@ def _check_ticks(evidence: Evidence, status: ScheduleStatus) -> Iterator[Problem
     params = {"group": status.group}
     if status.state == "halted":
         text = _("schedule '%(topic)s' is halted; messages waiting: %(count)s") % fields
-        yield Problem("schedule-halted", "warning", text, HALTED_HINT, "group", params)
+        hint = _(
+            "Fix the cause and run %s, or skip the failed message. To keep a schedule running after"
+            ' a failed run, declare its handler or task with on_exhausted="dead_letter".'
+        ) % format_command(evidence.config.name, "retry", status.group)
+        yield Problem("schedule-halted", "warning", text, hint, "group", params)
     elif status.state == "overdue":
         fields["time"] = format_seconds(evidence.seconds_since(status.due_at))
         text = _("schedule '%(topic)s' is overdue by %(time)s") % fields
