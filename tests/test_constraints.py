@@ -61,7 +61,7 @@ def test_only_intel_macs_keep_the_last_cryptography_with_a_wheel_for_them() -> N
 
 
 @pytest.mark.parametrize(("python", "has_wheel"), [("3.11", True), ("3.14", True), ("3.15", False)])
-def test_embedded_extra_only_installs_lupa_from_a_wheel(python: str, has_wheel: bool) -> None:
+def test_embedded_extra_only_installs_lupa_from_a_wheel(python: str, *, has_wheel: bool) -> None:
     requirements = parse_requirements(
         PROJECT["optional-dependencies"]["embedded"], python, "Windows"
     )

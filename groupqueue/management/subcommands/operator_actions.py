@@ -226,8 +226,8 @@ def _release_prompt(queue: Queue, options: Options) -> str:
     options["confirmed_token"] = explanation.last_token
     return (
         f"Release the lease on group {identifier(options['group'])}"
-        f" ({excerpt(explanation.reason)})? The current handler may keep running while another"
-        " worker handles the same message, unless it was cancelled, and then the later ones."
+        f" ({excerpt(explanation.reason)})? The current handler may keep running while the group"
+        " continues: with the same message, or with the next one if that message was cancelled."
     )
 
 
