@@ -15,6 +15,7 @@ from groupqueue.common.system import system
 
 SignalHandler = Callable[..., Any]
 
+_ALL_SIGNALS = _signal.valid_signals()
 _installed: dict[signal.Signals, SignalHandler] = {}
 
 
@@ -96,6 +97,13 @@ def has_replaced_handlers() -> bool:
     return _is_main_thread() and any(
         signal.getsignal(signum) is not callback for signum, callback in _installed.items()
     )
+
+
+def get_handlers() -> list[SignalHandler]:
+    """Return the installed handlers that may run in this thread."""
+    if not _is_main_thread():
+        return []
+    return [handler for handler in map(_signal.getsignal, _ALL_SIGNALS) if callable(handler)]
 
 
 def _is_main_thread() -> bool:

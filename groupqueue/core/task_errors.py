@@ -15,8 +15,14 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from groupqueue.core.codec import Codec
+from groupqueue.core.exception_chains import get_message
 from groupqueue.core.task_results import TaskEvent, TaskRecord
+from groupqueue.core.text_formatting import format_traceback
+from groupqueue.exceptions import GroupQueueError, Reject
 
+# Longer tracebacks are truncated at the start, because the end shows where the error was raised.
+MAX_TRACEBACK_LENGTH = 10_000
+MAX_MESSAGE_LENGTH = 1000
 MAX_EARLIER_CHARACTERS = 10_000
 """The total length of the tracebacks that are kept whole besides the last one."""
 SUMMARY_CHARACTERS = 200
@@ -40,6 +46,35 @@ class StoredError(NamedTuple):
     """Whether the task was declined with this error."""
 
 
+class AlreadyDeclined(GroupQueueError):
+    """Stands in for the expected error with which an earlier delivery of a `once` call ended."""
+
+    def __init__(self, stored: StoredError) -> None:
+        super().__init__(f"an earlier delivery raised {stored.exception_class_path}")
+        self.stored = stored
+
+
+def serialize_error(error: BaseException) -> StoredError:
+    """Return what a task's record keeps of an error."""
+    if isinstance(error, AlreadyDeclined):
+        return error.stored
+    if isinstance(error, Reject) and error.__cause__ is not None:
+        error = error.__cause__  # Reject only says not to retry. Its cause says what went wrong.
+    text = format_traceback(error)[-MAX_TRACEBACK_LENGTH:]
+    path = get_class_path(type(error))
+    return StoredError(path, _replace_surrogates(text), message=get_error_message(error))
+
+
+def get_error_message(error: BaseException) -> str:
+    """Return the `message` of the TaskError for an error."""
+    return _replace_surrogates(get_message(error)[:MAX_MESSAGE_LENGTH])
+
+
+def get_class_path(error_class: type[BaseException]) -> str:
+    """Return the `exception_class_path` of the TaskError for an error."""
+    return f"{error_class.__module__}.{error_class.__qualname__}"
+
+
 def encode_error(error: StoredError, topic: str, codec: Codec) -> bytes:
     """Return the `detail` of an entry for an error."""
     fields = {"exception_class_path": error.exception_class_path, "traceback": error.traceback}
@@ -49,6 +84,22 @@ def encode_error(error: StoredError, topic: str, codec: Codec) -> bytes:
         _EXPECTED_HEADER: "1" if error.is_expected else "",
     }
     return codec.encode(topic, fields, {name: text for name, text in headers.items() if text})
+
+
+def decode_error(detail: bytes, codec: Codec) -> StoredError:
+    """Undo `encode_error`."""
+    try:
+        _, fields, headers = codec.decode(detail)
+        return StoredError(
+            str(fields["exception_class_path"]),
+            str(fields["traceback"]),
+            str(headers.get(_DIGEST_HEADER, "")),
+            str(headers.get(_MESSAGE_HEADER, "")),
+            _EXPECTED_HEADER in headers,
+        )
+    except Exception:  # A custom codec can raise anything, for example after a change of keys.
+        text = "the stored error cannot be decoded"
+        return StoredError("groupqueue.exceptions.CorruptMessage", text, message=text)
 
 
 def read_errors(entries: Sequence[TaskEvent], codec: Codec) -> list[tuple[TaskEvent, StoredError]]:
@@ -91,25 +142,10 @@ def _decode_errors(
     entries: Sequence[TaskEvent], codec: Codec
 ) -> list[tuple[TaskEvent, StoredError]]:
     return [
-        (entry, _decode_error(entry.detail, codec))
+        (entry, decode_error(entry.detail, codec))
         for entry in entries
         if entry.state in ("READY", "FAILED") and entry.detail
     ]
-
-
-def _decode_error(detail: bytes, codec: Codec) -> StoredError:
-    try:
-        _, fields, headers = codec.decode(detail)
-        return StoredError(
-            str(fields["exception_class_path"]),
-            str(fields["traceback"]),
-            str(headers.get(_DIGEST_HEADER, "")),
-            str(headers.get(_MESSAGE_HEADER, "")),
-            _EXPECTED_HEADER in headers,
-        )
-    except Exception:  # A custom codec can raise anything, for example after a change of keys.
-        text = "the stored error cannot be decoded"
-        return StoredError("groupqueue.exceptions.CorruptMessage", text, message=text)
 
 
 def _restore(error: StoredError, whole: StoredError | None) -> StoredError:
@@ -128,6 +164,11 @@ def _encode_summary(error: StoredError, topic: str, codec: Codec) -> bytes:
         message=error.message[:SUMMARY_CHARACTERS],
     )
     return encode_error(summary, topic, codec)
+
+
+def _replace_surrogates(text: str) -> str:
+    """Replace lone surrogates, which can occur in file names and cannot be encoded."""
+    return text.encode(errors="replace").decode()
 
 
 def _get_digest(traceback: str) -> str:

@@ -18,7 +18,8 @@ Each of these methods has a single patch, so their order doesn't matter:
 
 - `commit`, `rollback` and `close`: `uncommitted_work.TransactionTracker` observes them.
 - `is_usable`: `health_checks` gives a worker's health checks a timeout.
-- `close_if_unusable_or_obsolete`: `inbox.transaction` disables it during a `once` transaction.
+- `close_if_unusable_or_obsolete`: `inbox.transaction` disables it during a `once` transaction, and
+  `savepoints` while a task runs in its caller's transaction.
 
 Two modules give a connection its own copy of `settings_dict`, to turn AUTOCOMMIT on:
 `inbox.transaction` during a block, and `queues.durable_actions` in a temporary thread.
@@ -118,6 +119,11 @@ def replace_health_check(connection: BaseDatabaseWrapper, is_usable: Callable[[]
 def disable_automatic_close(connection: BaseDatabaseWrapper) -> None:
     """Make Django's `close_old_connections()` skip a connection."""
     vars(connection)["close_if_unusable_or_obsolete"] = lambda: None
+
+
+def is_automatic_close_disabled(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether `disable_automatic_close` is in effect."""
+    return "close_if_unusable_or_obsolete" in vars(connection)
 
 
 def restore_automatic_close(connection: BaseDatabaseWrapper) -> None:

@@ -11,18 +11,18 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
-import signal
 import sys
+import threading
 from collections import deque
 from itertools import pairwise
 from traceback import walk_stack, walk_tb
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
 from django.db import IntegrityError
 from django.db.transaction import Atomic
 
-from groupqueue.common import os_signals
+from groupqueue.common import fork_safety, os_signals
 from groupqueue.core.exception_chains import get_traceback, walk
 from groupqueue.exceptions import HandlerTimeout, TaskCancelled
 
@@ -41,16 +41,63 @@ click calls `sys.exit()` after it has finished handling `Exit`, so only frames c
 """
 
 
-def watch_rollbacks() -> None:
-    """Mark each exception that leaves an `atomic()` block. Django keeps no record of a rollback.
+class RollbackWatcher:
+    """Within the block, marks each exception that leaves `atomic()`, for `is_return`.
 
-    Call this before running the code whose exits are passed to `is_return`.
+    This wraps `Atomic.__exit__`, because a rollback sends no signal, runs no hook, and bypasses the
+    execute wrappers. The last block of any thread to end restores Django's method.
     """
-    _wrap_atomic_exit()
-    # An eager task may be enqueued in an `except` block, whose rollback isn't the task's.
-    if (handled := sys.exception()) is not None:
-        for error in walk(handled, with_context=True):
+
+    _lock = threading.Lock()
+    _count = 0
+    _original: Any = None
+    _wrapper: Any = None
+
+    def __enter__(self) -> None:
+        # An eager task may be enqueued in an `except` block, whose rollback isn't the task's.
+        for error in _get_handled_errors():
             vars(error).pop(_ROLLED_BACK, None)
+        cls = RollbackWatcher
+        with cls._lock:
+            if cls._count == 0:
+                cls._original = Atomic.__exit__
+                cls._wrapper = _wrap_atomic_exit(cls._original)
+                _set_atomic_exit(cls._wrapper)
+            cls._count += 1
+
+    def __exit__(self, *_: object) -> None:
+        cls = RollbackWatcher
+        with cls._lock:
+            cls._count -= 1
+            # If another library has wrapped the method meanwhile, its patch must stay.
+            if cls._count == 0 and Atomic.__exit__ is cls._wrapper:
+                _set_atomic_exit(cls._original)
+
+
+class CallerSignals:
+    """Recognises the exceptions that OS signals raise in a call that runs in its caller's thread.
+
+    Create this before the call. Such an exception is meant to stop the caller, and must reach it.
+    """
+
+    def __init__(self) -> None:
+        self._handlers = _get_signal_handlers()
+        self._earlier = _get_handled_errors()
+
+    def has_raised(self, error: BaseException) -> bool:
+        """Return whether a signal is the cause of an exception."""
+        is_exit = issubclass(type(error), SystemExit)
+        # The call may have a handler of its own, as for a timeout. Only its exit stops the caller.
+        handlers = self._handlers | _get_signal_handlers() if is_exit else self._handlers
+        for related in walk(error, with_context=True):
+            if any(related is earlier for earlier in self._earlier):
+                continue
+            if is_exit and issubclass(type(related), KeyboardInterrupt):
+                return True
+            for caller, frame in pairwise(_get_frames(related)):
+                if frame.f_code in handlers or (is_exit and _has_argument(frame, caller)):
+                    return True
+        return False
 
 
 def is_return(error: SystemExit) -> bool:
@@ -64,12 +111,18 @@ def is_return(error: SystemExit) -> bool:
     return not any(map(_is_interruption, walk(error, with_context=True)))
 
 
-@functools.cache
-def _wrap_atomic_exit() -> None:
-    original = Atomic.__exit__
+def _get_handled_errors() -> list[BaseException]:
+    handled = sys.exception()
+    return [] if handled is None else list(walk(handled, with_context=True))
 
+
+def _set_atomic_exit(method: Any) -> None:
+    Atomic.__exit__ = method  # type: ignore[method-assign]
+
+
+def _wrap_atomic_exit(original: Any) -> Any:
     @functools.wraps(original)
-    def exit_block(self: Atomic, exc_type: Any, exc_value: Any, traceback: Any) -> None:
+    def exit_block(self: Atomic, exc_type: Any, exc_value: Any, traceback: Any) -> Any:
         # Code that exits with 0 after an IntegrityError has found that its work is already done.
         if exc_value is not None and not issubclass(type(exc_value), IntegrityError):
             # Mark the context too. If the exit is raised again in another thread's `except` block,
@@ -81,7 +134,7 @@ def _wrap_atomic_exit() -> None:
                 _click_rollbacks.append(_Rollback(exc_value, stack))
         return original(self, exc_type, exc_value, traceback)
 
-    Atomic.__exit__ = exit_block  # type: ignore[assignment, method-assign, unused-ignore]
+    return exit_block
 
 
 def _is_click_exit(error: Any) -> bool:
@@ -117,18 +170,39 @@ def _is_interruption(error: BaseException) -> bool:
 
 def _may_handle_signal(frame: FrameType, caller: FrameType) -> bool:
     """Return whether Python may have called a frame's function as a signal handler."""
-    for signum in signal.valid_signals():
-        if getattr(signal.getsignal(signum), "__code__", None) is frame.f_code:
-            return True
-    # The handler may be wrapped, or no longer installed. It received the frame that it interrupted.
-    names, varargs_name, _keywords_name, variables = inspect.getargvalues(frame)
-    if varargs_name:
-        names.append(varargs_name)
-    for name in names:
-        if name not in variables:  # As after `del signum, frame`.
-            return True
-        value = variables[name]
-        arguments = value if type(value) is tuple else (value,)
-        if any(argument is caller for argument in arguments):
+    has_deleted_argument = not frame.f_locals.keys() >= set(_get_parameters(frame))
+    return (
+        frame.f_code in _get_signal_handlers()
+        # The handler may be wrapped, or no longer installed. It received the interrupted frame.
+        or _has_argument(frame, caller)
+        or has_deleted_argument  # As after `del signum, frame`.
+    )
+
+
+def _get_signal_handlers() -> set[CodeType]:
+    """Return the code of each installed signal handler that is written in Python."""
+    codes = set()
+    for handler in os_signals.get_handlers():
+        function = handler.func if isinstance(handler, functools.partial) else handler
+        if isinstance(code := getattr(function, "__code__", None), CodeType):
+            codes.add(code)
+    return codes
+
+
+def _has_argument(frame: FrameType, argument: object) -> bool:
+    for name in _get_parameters(frame):
+        value = frame.f_locals.get(name)
+        items = value if type(value) is tuple else (value,)
+        if any(item is argument for item in items):
             return True
     return False
+
+
+def _get_parameters(frame: FrameType) -> list[str]:
+    names, varargs_name, _keywords_name = inspect.getargs(frame.f_code)
+    return [*names, varargs_name] if varargs_name else names
+
+
+@fork_safety.after_fork
+def _reset_lock() -> None:
+    RollbackWatcher._lock = threading.Lock()

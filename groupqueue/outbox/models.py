@@ -62,6 +62,11 @@ class InboxRecord(_Model):
     group_name = models.BinaryField()
     seen_ms = models.BigIntegerField()
     """When the message was last known to be in Redis, in epoch milliseconds."""
+    # These have no default, so that older workers can insert rows without them.
+    ending = models.CharField(max_length=16, null=True)  # noqa: DJ001
+    """Either "declined" or "cancelled", if the call has ended for good without its writes."""
+    error = models.BinaryField(null=True)
+    """The encoded error of a call that has an `ending`."""
 
     class Meta:
         constraints = (

@@ -23,7 +23,8 @@ from groupqueue import conf
 from groupqueue.core.delivery import current_delivery
 from groupqueue.core.exception_chains import get_exc_info, unmask
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.task_errors import StoredError
+from groupqueue.core.task_errors import StoredError, get_error_message, serialize_error
+from groupqueue.database.savepoints import Savepoints
 from groupqueue.handlers import exits
 from groupqueue.handlers.argument_types import Arguments
 from groupqueue.tasks import compat, production_values
@@ -35,9 +36,7 @@ from groupqueue.tasks.lazy_values import LAZY_TYPES, check_has_run
 from groupqueue.tasks.options import get_once_database, get_options, parse_handler_options
 from groupqueue.tasks.routing import resolve_group, resolve_queue
 from groupqueue.tasks.stored_results import (
-    get_error_message,
     new_result,
-    serialize_error,
     to_task_error,
 )
 
@@ -61,18 +60,25 @@ class _LocalCall(ABC):
         self.backend = backend
         self.result = result
         self._types = arguments.types
+        self._pid: int
+        self._signals: exits.CallerSignals
 
     def attempt(self, worker_id: str, *, raise_errors: bool) -> None:
         """Run the task, update its result, and send `task_started` and `task_finished`."""
+        self._pid = os.getpid()
+        self._signals = exits.CallerSignals()
         now = timezone.now()
         self._update(status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now)
         self.result.worker_ids.append(worker_id)
         compat.task_started.send(type(self.backend), task_result=self.result)
-        pid = os.getpid()
+        savepoints = Savepoints()
         try:
-            self._update(_return_value=self._get_return_value())
+            with savepoints, exits.RollbackWatcher():
+                value = self._get_return_value()
+                savepoints.release()
         except BaseException as error:
-            if self._is_interruption(error) or os.getpid() != pid:  # A forked child must exit.
+            # If its transaction is lost, the caller must not continue as if it could commit.
+            if self._concerns_caller(error) or not savepoints.is_intact():
                 raise
             self.result.errors.append(to_task_error(self._serialize_error(error)))
             if self._is_expected(unmask(error)):
@@ -83,6 +89,7 @@ class _LocalCall(ABC):
             if raise_errors:
                 raise
         else:
+            self._update(_return_value=value)
             self._finish(TaskResultStatus.SUCCESSFUL)
 
     @abstractmethod
@@ -95,7 +102,11 @@ class _LocalCall(ABC):
 
     @abstractmethod
     def _is_interruption(self, error: BaseException) -> bool:
-        """Return whether an exception concerns the caller, and so is no result of the task."""
+        """Return whether an exception's class shows that it is no result of the task."""
+
+    def _concerns_caller(self, error: BaseException) -> bool:
+        is_forked_child = os.getpid() != self._pid  # It must exit.
+        return is_forked_child or self._is_interruption(error) or self._signals.has_raised(error)
 
     def _is_expected(self, error: BaseException) -> bool:
         task = self.result.task
@@ -107,12 +118,10 @@ class _LocalCall(ABC):
         result = self.result
         args, kwargs = Arguments(result.args, result.kwargs, self._types).restore()
         context = [TaskContext(task_result=result)] if result.task.takes_context else []
-        exits.watch_rollbacks()
-        pid = os.getpid()
         try:
             return result.task.call(*context, *args, **kwargs)
         except SystemExit as error:
-            if os.getpid() != pid or not exits.is_return(error):  # A forked child must exit.
+            if os.getpid() != self._pid or not exits.is_return(error):  # A forked child must exit.
                 raise
             return None
 
@@ -196,9 +205,11 @@ class _AppliedCall(_LocalCall):
             with transaction.atomic(database):
                 if is_outermost:  # Otherwise, the hooks run when the caller commits.
                     transaction.on_commit(committed.set, database)
-                value = self._call_function()
-        except Exception as error:
-            if not committed.is_set():
+                with Savepoints() as savepoints:  # atomic() would roll back without an error.
+                    value = self._call_function()
+                    savepoints.release()
+        except BaseException as error:
+            if not committed.is_set() or self._concerns_caller(error):
                 raise
             log.error(
                 "Ignoring an error raised after the task %s had committed",

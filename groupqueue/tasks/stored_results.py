@@ -13,17 +13,20 @@ from django.utils import timezone
 from groupqueue import conf
 from groupqueue.core.codec import Codec, to_json_types
 from groupqueue.core.delivery import Delivery
-from groupqueue.core.exception_chains import get_message
 from groupqueue.core.identifiers import get_timestamp_ms
 from groupqueue.core.messages import from_epoch_ms
-from groupqueue.core.task_errors import StoredError, read_errors
+from groupqueue.core.task_errors import (
+    MAX_MESSAGE_LENGTH,
+    StoredError,
+    get_class_path,
+    read_errors,
+    serialize_error,
+)
 from groupqueue.core.task_results import TaskRecord
-from groupqueue.core.text_formatting import format_traceback
 from groupqueue.exceptions import (
     DedupConflict,
     GroupQueueError,
     PayloadTooLarge,
-    Reject,
     TaskCancelled,
 )
 from groupqueue.handlers.argument_types import Arguments
@@ -33,9 +36,6 @@ log = logging.getLogger("groupqueue.worker")
 
 NEW_RECORD = TaskRecord("READY", group="", body=b"", entries=())
 """Stands in for the record of a task that has just been enqueued."""
-# Longer tracebacks are truncated at the start, because the end shows where the error was raised.
-MAX_TRACEBACK_LENGTH = 10_000
-MAX_MESSAGE_LENGTH = 1000
 _MESSAGE_REMOVED = (
     "the task's message expired, was dead-lettered or was deleted before the task finished"
 )
@@ -156,15 +156,6 @@ def encode_value(topic: str, config: conf.QueueConfig, value: Any) -> bytes:
     return detail
 
 
-def serialize_error(error: BaseException) -> StoredError:
-    """Return what a task's record keeps of an error."""
-    if isinstance(error, Reject) and error.__cause__ is not None:
-        error = error.__cause__  # Reject only says not to retry. Its cause says what went wrong.
-    text = format_traceback(error)[-MAX_TRACEBACK_LENGTH:]
-    path = _class_path(type(error))
-    return StoredError(path, _replace_surrogates(text), message=get_error_message(error))
-
-
 def to_task_error(error: StoredError) -> TaskError:
     """Convert an error to an item of a result's `errors`."""
     return GroupTaskError(
@@ -174,23 +165,13 @@ def to_task_error(error: StoredError) -> TaskError:
     )
 
 
-def get_error_message(error: BaseException) -> str:
-    """Return the `message` of the TaskError for an error."""
-    return _replace_surrogates(get_message(error)[:MAX_MESSAGE_LENGTH])
-
-
-def _replace_surrogates(text: str) -> str:
-    """Replace lone surrogates, which can occur in file names and cannot be encoded."""
-    return text.encode(errors="replace").decode()
-
-
 def _get_errors(record: TaskRecord, codec: Codec) -> list[TaskError]:
     """Return the errors of a task's attempts, followed by any other reason for its failure."""
     errors = [error for _, error in read_errors(record.entries, codec)]
     has_final_error = record.entries and record.entries[-1].state == "FAILED"
     if record.cancelled_ms:
         # A running task raises TaskCancelled itself, but a waiting task has no such error yet.
-        has_raised = errors and errors[-1].exception_class_path == _class_path(TaskCancelled)
+        has_raised = errors and errors[-1].exception_class_path == get_class_path(TaskCancelled)
         if not has_raised:
             errors.append(serialize_error(TaskCancelled()))
     elif record.rejection:  # The queue has rejected the task's outbox row.
@@ -202,7 +183,7 @@ def _get_errors(record: TaskRecord, codec: Codec) -> list[TaskError]:
 
 def _build_error(error_class: type[BaseException], text: str) -> StoredError:
     """Return the error for a failure that raised no exception in the task."""
-    return StoredError(_class_path(error_class), text, message=text[:MAX_MESSAGE_LENGTH])
+    return StoredError(get_class_path(error_class), text, message=text[:MAX_MESSAGE_LENGTH])
 
 
 def _get_finished_at(record: TaskRecord) -> datetime.datetime | None:
@@ -211,10 +192,6 @@ def _get_finished_at(record: TaskRecord) -> datetime.datetime | None:
     if record.entries and record.state in ("FAILED", "SUCCESSFUL"):
         return _to_django_datetime(record.entries[-1].at_ms)
     return None
-
-
-def _class_path(error_class: type[BaseException]) -> str:
-    return f"{error_class.__module__}.{error_class.__qualname__}"
 
 
 def _to_django_datetime(at_ms: int) -> datetime.datetime:

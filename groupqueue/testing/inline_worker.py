@@ -12,6 +12,7 @@ from typing import Any, Literal, TypeVar, cast
 
 from asgiref.sync import async_to_sync, sync_to_async
 from django.db import connections
+from django.db.transaction import TransactionManagementError
 from django.utils.asyncio import async_unsafe
 
 from groupqueue.common.compat import accept_old_names
@@ -21,6 +22,7 @@ from groupqueue.core import calls
 from groupqueue.core.calls.worker import FetchResult
 from groupqueue.core.messages import TIERS
 from groupqueue.core.settlements import PAUSE_MARK, Settled, Settlement
+from groupqueue.database import savepoints
 from groupqueue.exceptions import (
     GroupQueueError,
     HandlerError,
@@ -237,19 +239,28 @@ class _InlineWorker:
         table, planner = self._table, self._planner
         planner.update(-math.inf)  # No other worker could take a lease, so none is overdue.
         table.enqueue(planner.take_ready())
+        signals = exits.CallerSignals()
+        transactions = savepoints.find_transactions()
         if call := table.start_next():
             table.begin(call)
             # As in a worker, context variables set by the handler don't leak.
             table.finish(call, fresh_context().run(_handle, call))
         finished = [owned for source in self._sources for owned in source.finished]
-        for failure in [failure for owned in finished if (failure := self._settle(owned))]:
+        failures = [failure for owned in finished if (failure := self._settle(owned))]
+        is_lost = not all(map(savepoints.can_commit, transactions))
+        for failure in failures:
             is_control = isinstance(failure.error, Retry | Reject | Snooze)
-            if self._raise_errors and not is_control and failure.outcome != "decline":
+            is_requested = self._raise_errors and not is_control and failure.outcome != "decline"
+            if is_requested or is_lost or signals.has_raised(failure.error):
                 failure.error.add_note(
                     f"run_until_empty() was handling topic {failure.topic!r} in group"
                     f" {failure.group!r} (attempt {failure.attempt}, outcome: {failure.outcome})"
                 )
                 raise failure.error
+        if is_lost:
+            raise TransactionManagementError(
+                "a signal receiver or a middleware broke the transaction around run_until_empty()"
+            )
 
     def _run(self, flow: calls.Flow[T]) -> T:
         return perform_flow(flow, self._transport.perform)
@@ -372,31 +383,35 @@ def _build_failure(
 
 
 def _handle(call: HandlerCall) -> CallResult:
-    exits.watch_rollbacks()
     with contextlib.ExitStack() as stack:
+        stack.enter_context(exits.RollbackWatcher())
         for connection in connections.all():
             stack.enter_context(connection.execute_wrapper(watch_query))
+        executor.link_deliveries(call)
         if call.handler.is_async:
             return async_to_sync(_handle_async)(call)
         middleware = get_middleware(call)
         with middleware or contextlib.nullcontext(), simulated_commits.run_commit_hooks():
-            result = executor.invoke(call, middleware, lambda: None, executor.HANDLER_ERRORS)
+            with savepoints.Savepoints() as saved:
+                result = executor.invoke(call, middleware, saved.release, executor.HANDLER_ERRORS)
             if middleware:
                 middleware.record(result)
         return middleware.take_result() if middleware else result
 
 
 async def _handle_async(call: HandlerCall) -> CallResult:
-    async def check() -> None:
-        """Do nothing, because the test's own transaction is open."""
-
     # Run the middleware on the event loop, as a worker does. Otherwise tests would pass with a
     # middleware that lacks `uses_database` and prepares the wrong connection in production.
     middleware = get_middleware(call)
     async with middleware or contextlib.nullcontext():
         hooks = simulated_commits.run_commit_hooks()
         await sync_to_async(hooks.__enter__)()
-        result = await executor.ainvoke(call, middleware, check, executor.HANDLER_ERRORS)
+        saved = await sync_to_async(lambda: savepoints.Savepoints().__enter__())()
+        try:
+            check = sync_to_async(saved.release)
+            result = await executor.ainvoke(call, middleware, check, executor.HANDLER_ERRORS)
+        finally:
+            await sync_to_async(saved.__exit__)()
         if middleware:
             middleware.record(result)
         await sync_to_async(hooks.__exit__)(None, None, None)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import os
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from groupqueue.core.delivery import Delivery
@@ -55,6 +55,8 @@ class HandlerCall:
 
     stalled_seconds = 0.0
     """How long the process was unable to run during the call."""
+    check: Callable[[], Any]
+    """Raises if a transaction is open or broken. It is async if the handler is."""
     _has_expired = False
     """Whether `check_leases` has found an expired lease."""
     _valid_until = 0.0

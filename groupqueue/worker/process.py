@@ -86,7 +86,6 @@ def run(options_json: str, commands: FileIO, *, report_to: int, board_fd: int = 
     options = WorkerOptions.from_json(options_json)
     configure_logging(options.verbosity)
     debugging.install(options.terminal)
-    exits.watch_rollbacks()
     registry.discover()
     _import_optional_modules()
     if options.conn_max_age is not None:
@@ -96,7 +95,7 @@ def run(options_json: str, commands: FileIO, *, report_to: int, board_fd: int = 
     except GroupQueueError as error:
         log.error("Worker failed to start: %s", error, extra={"action": "start_failed"})
         return EXIT_CONFIGURATION
-    with log_thread.divert_records(is_supervisor=False):
+    with exits.RollbackWatcher(), log_thread.divert_records(is_supervisor=False):
         return process.run(commands)
 
 

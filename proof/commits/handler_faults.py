@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
+from typing import Any
 
 from django.db import transaction
 
 from groupqueue import Delivery, Reject, get_queue
 from groupqueue.exceptions import Snooze
 from proof.commits.defects import kill_process
-from proof.commits.models import Effect
-from proof.commits.oracle import INJECTED
+from proof.commits.models import Effect, Publication
+from proof.commits.oracle import DECLINED, INJECTED
 from proof.commits.state import CONFIG, is_first_time, record, record_disruption
 
 STALL_SECONDS = 1.5
@@ -21,6 +22,25 @@ CRASH_REQUESTED = CONFIG.attempts / "crash-requested"
 
 class InjectedHalt(Exception):
     """An error that halts the group until the operator resumes it or skips the message."""
+
+
+class Declined(Exception):
+    """An expected error."""
+
+
+def decline_if_requested(payload: Mapping[str, Any]) -> None:
+    """Decline a message that asks for it, unless a later message of its group has committed.
+
+    Call this before writing any effect.
+    """
+    if payload["defect"] != DECLINED:
+        return
+    number = payload["number"]
+    group = Publication.objects.filter(number=number).values("group")
+    later = Publication.objects.filter(group__in=group, number__gt=number)
+    if not Effect.objects.filter(number__in=later.values("number")).exists():
+        record("handlers.decline")
+        raise Declined
 
 
 def inject(delivery: Delivery) -> None:

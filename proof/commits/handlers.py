@@ -14,7 +14,13 @@ from groupqueue import Delivery, apublish, handler, signals
 from groupqueue.exceptions import Snooze
 from groupqueue.tasks import task
 from proof.commits import defects
-from proof.commits.handler_faults import InjectedHalt, crash_if_requested, inject
+from proof.commits.handler_faults import (
+    Declined,
+    InjectedHalt,
+    crash_if_requested,
+    decline_if_requested,
+    inject,
+)
 from proof.commits.message_kinds import FORWARDED, Payload
 from proof.commits.models import Effect
 from proof.commits.state import DRAINING, PUBLISHING_PAUSED, is_first_time, record
@@ -27,7 +33,7 @@ FINAL_TIMEOUT = {getattr(groupqueue, "HandlerTimeout", TimeoutError): "dead_lett
 
 defects.shorten_grace_period()
 
-once_handler = partial(handler, once=True, on_error={InjectedHalt: "halt"})
+once_handler = partial(handler, once=True, on_error={InjectedHalt: "halt", Declined: "fail"})
 timeout_handler = partial(handler, once=True, timeout=defects.TIMEOUT_SECONDS)
 
 
@@ -175,12 +181,12 @@ async def async_task(payload: Payload) -> None:
     await sync_to_async(_write_at_least_once)(payload)
 
 
-@task(once=True)
+@task(once=True, on_error={Declined: "fail"})
 def once_task(payload: Payload) -> None:
     _write_task_once(payload)
 
 
-@task(once=True)
+@task(once=True, on_error={Declined: "fail"})
 async def async_once_task(payload: Payload) -> None:
     await sync_to_async(_write_task_once)(payload)
 
@@ -216,6 +222,8 @@ def _write_effects(deliveries: list[Delivery]) -> None:
 
 
 def _write_once(deliveries: list[Delivery]) -> None:
+    for delivery in deliveries:
+        decline_if_requested(delivery.payload)
     _write_effects(deliveries)
     defects.trigger(deliveries)
     if len(deliveries) > 1:
@@ -231,6 +239,7 @@ def _write_once(deliveries: list[Delivery]) -> None:
 
 
 def _write_task_once(payload: Payload) -> None:
+    decline_if_requested(payload)
     Effect.objects.create(number=payload["number"], at=time.time())
     if payload["fault"] and is_first_time(payload["number"]):
         raise RuntimeError("injected")

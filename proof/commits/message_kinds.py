@@ -97,6 +97,8 @@ class Kind:
     coalesces: bool = False
     has_rejects: bool = False
     """Whether some messages that follow another one in their transaction are always rejected."""
+    has_declines: bool = False
+    """Whether some messages are declined until a later one has committed."""
 
     def publish(
         self,
@@ -168,6 +170,10 @@ KINDS = (
     Kind("exit_batch", "strict", "exit_batch", once=False),
     Kind("once_task", "strict", "once_task", enqueue),
     Kind("async_once_task", "strict", "async_once_task", enqueue),
+    Kind("declining_task", "strict", "once_task", enqueue, has_declines=True),
+    Kind("declining_async_task", "strict", "async_once_task", enqueue, has_declines=True),
+    Kind("declining_batch", "strict", "batch", has_declines=True),
+    Kind("declining_mixed", "strict", "async_mixed", has_declines=True),
     Kind("slow", "slow", "slow"),
     Kind("async_slow", "slow", "async_slow"),
     LIMITED,

@@ -36,6 +36,8 @@ INJECTED, DEFECTIVE = "injected", "defective"
 
 WITHDRAWN: Final = "withdrawn"
 """Marks a message that an operator tries to purge, skip or cancel, so it may have no effect."""
+DECLINED: Final = "declined"
+"""Marks a `once` call that is declined unless a later call of its group has committed."""
 EDITED = "edited"
 """The family of the messages that halt their group until an operator edits them."""
 PAUSED = "paused"
@@ -45,7 +47,7 @@ OPERATED_FAMILIES = (WITHDRAWN, EDITED, PAUSED, "rescheduled", "contested")
 DISTANT_SECONDS = 86_400
 """The delay of the messages that only run because an operator reschedules them."""
 
-Defect = Literal["", "reject", "crash", "hang", "hold_gil", "hang_once", "withdrawn"]
+Defect = Literal["", "reject", "crash", "hang", "hold_gil", "hang_once", "withdrawn", "declined"]
 EXPECTED_REASONS: dict[Defect, tuple[str, ...]] = {
     "reject": (DEFECTIVE,),
     "crash": ("poison",),
@@ -295,7 +297,7 @@ def _measure_slowdown(history: History, start: float, end: float) -> float:
 
 
 def _find_lost(history: History) -> Iterator[str]:
-    may_have_no_effect = {*EXPECTED_REASONS, WITHDRAWN}
+    may_have_no_effect = {*EXPECTED_REASONS, WITHDRAWN, DECLINED}
     next_kinds: dict[str, str] = {}
     handled_later: set[tuple[str, str]] = set()
     for message in reversed(history.publications.values()):
@@ -330,6 +332,16 @@ def _find_revived(history: History) -> Iterator[str]:
             claim_times = history.evidence.get_claim_times(message_id)
         if any(at > ended for at in claim_times):
             yield f"{message} was claimed after it had been withdrawn"
+
+
+def _find_late(history: History) -> Iterator[str]:
+    for message in history.handled:
+        # A redriven message may follow later ones, and so may one whose inbox record was pruned.
+        is_excused = message.message_id in history.dead_lettered or any(
+            message.due_at <= end for _start, end in history.unprotected
+        )
+        if message.defect == DECLINED and not is_excused:
+            yield f"{message} took effect after its group had continued without it"
 
 
 def _find_reverted(history: History) -> Iterator[str]:
@@ -378,7 +390,8 @@ def _find_reordered(history: History) -> Iterator[str]:
     # A dead-lettered message may be handled after later messages, but never before earlier ones.
     waiting: dict[str, dict[int, Publication]] = defaultdict(dict)
     for message in history.publications.values():
-        if message in history.handled and message.message_id not in history.dead_lettered:
+        is_ordered = message.message_id not in history.dead_lettered and message.defect != DECLINED
+        if message in history.handled and is_ordered:
             waiting[message.group][message.number] = message
     for message in history.handled:
         waiting[message.group].pop(message.number, None)
@@ -590,6 +603,7 @@ CHECKS = {
     "starved": _find_starved,
     "duplicated": _find_duplicated,
     "revived": _find_revived,
+    "late": _find_late,
     "reverted": _find_reverted,
     "uncommitted": _find_uncommitted,
     "partial": _find_partial,

@@ -65,6 +65,7 @@ def count_exercised(faults: Iterable[str], *, is_quick: bool) -> dict[str, int]:
         "handlers": [
             *HANDLER_FAULTS,
             "fail_without_once",
+            "decline",
             "batch_of_several",
             "mixed_batch",
             "fault_in_mixed_batch",
@@ -87,6 +88,7 @@ def count_exercised(faults: Iterable[str], *, is_quick: bool) -> dict[str, int]:
         # The quick run without losses already covers the other features.
         required = {"faults": faults} if is_quick else required
         required["actions"] = ACTION_KINDS
+        required.setdefault("handlers", ["decline"])
     if SENDS_IN_BACKGROUND:
         required["publishers"] = ["background"]
     if CONFIG.is_durable:

@@ -15,7 +15,7 @@ from groupqueue import get_queue
 from proof.commits.handler_faults import HANDLER_FAULTS
 from proof.commits.message_kinds import GROUP_COUNTS, KINDS, Kind
 from proof.commits.models import Effect, Publication
-from proof.commits.oracle import EXPECTED_REASONS, RATE_BURST, RATE_PER_SECOND, WITHDRAWN
+from proof.commits.oracle import DECLINED, EXPECTED_REASONS, RATE_BURST, RATE_PER_SECOND, WITHDRAWN
 from proof.commits.state import CONFIG, PUBLISHING_PAUSED, record
 from proof.soak.config import StopSignal
 
@@ -25,6 +25,7 @@ GROUPS_PER_FAMILY = 32
 HANDLER_FAULT_SHARE = 0.08
 ROLLBACK_SHARE = 0.08
 REJECT_SHARE = 0.25
+DECLINE_SHARE = 0.5
 MAX_BACKLOG = 300
 # Only recent messages are counted, so that the query doesn't slow down during a long run.
 BACKLOG_WINDOW = 3000
@@ -44,7 +45,7 @@ def count_backlog() -> int:
     recent = {"number__gt": newest - BACKLOG_WINDOW}
     effects = Effect.objects.filter(number=OuterRef("number"), **recent)
     unhandled = Publication.objects.filter(~Exists(effects), coalesces=False, **recent)
-    return unhandled.exclude(defect__in=[*EXPECTED_REASONS, WITHDRAWN]).count()
+    return unhandled.exclude(defect__in=[*EXPECTED_REASONS, WITHDRAWN, DECLINED]).count()
 
 
 def set_rates() -> None:
@@ -98,6 +99,8 @@ class Publisher:
     def _publish_message(self, kind: Kind, group: str, delay: float, *, is_first: bool) -> None:
         if kind.has_rejects and not is_first and self._rng.random() < REJECT_SHARE:
             kind.publish(group, delay=delay, defect="reject")
+        elif kind.has_declines and self._rng.random() < DECLINE_SHARE:
+            kind.publish(group, delay=delay, defect=DECLINED)
         else:
             fault = next(self._handler_faults) if self._rng.random() < HANDLER_FAULT_SHARE else ""
             kind.publish(group, delay=delay, fault=fault)

@@ -181,6 +181,7 @@ VIOLATIONS = {
     "revived": withdrawn(52),
     "revived by a flush": withdrawn(52, losses=[(49, 53)]),
     "revived despite unrelated rollbacks": withdrawn(60, rolled_back=[(40, 49), (52, 55)]),
+    "late": History([message(1, defect="declined"), message(2)], effects(2, 1)),
     "reverted": changed(seen_at=[52, 49]),
     "reverted due time": changed(52, due_at=56),
     "reverted by a flush": changed(seen_at=[52], losses=[(49, 53)], rolled_back=[(52, 55)]),

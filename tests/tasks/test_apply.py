@@ -6,8 +6,12 @@ import asyncio
 import contextlib
 import dataclasses
 import datetime
+import functools
 import logging
+import signal
+import sys
 from collections import namedtuple
+from collections.abc import Iterator
 from decimal import Decimal
 from types import SimpleNamespace
 from typing import Any
@@ -17,7 +21,7 @@ from uuid import UUID
 import pytest
 from asgiref.sync import async_to_sync
 from django.contrib.auth.models import Group
-from django.db import transaction
+from django.db import IntegrityError, connection, transaction
 from django.utils import timezone
 
 from groupqueue.exceptions import HandlerError, InvalidMessage
@@ -237,3 +241,151 @@ def test_eager_backend_keeps_the_error_without_raising(
 
     stored = job.get_result(result.id)
     assert (stored.status, stored.errors[0].message) == ("FAILED", "1")
+
+
+def run_with(way: str, job: Any, settings: Any) -> Any:
+    """Run a task in one of the ways that hide its exception, and return its result."""
+    if way == "apply":
+        return job.apply()
+    if way == "run_until_empty":
+        result = job.enqueue()
+        run_until_empty(raise_errors=False)
+        result.refresh()
+        return result
+    use_immediate(settings, EAGER=way == "eager", RAISE_ERRORS=False)
+    return job.enqueue()
+
+
+each_way = pytest.mark.parametrize("way", ["apply", "immediate", "eager", "run_until_empty"])
+
+
+def exit_on_signal(signum: int, frame: Any) -> None:
+    del signum, frame
+    sys.exit(0)
+
+
+def raise_on_signal(*_: object) -> None:
+    raise TimeoutError
+
+
+@pytest.fixture
+def _restore_sigterm() -> Iterator[None]:
+    previous = signal.getsignal(signal.SIGTERM)
+    yield
+    signal.signal(signal.SIGTERM, previous)
+
+
+@pytest.mark.usefixtures("default_client", "_restore_sigterm")
+@each_way
+@pytest.mark.parametrize(
+    ("callback", "body", "error_class"),
+    [
+        (exit_on_signal, "send()", SystemExit),
+        (functools.partial(lambda *_: sys.exit(3), "first"), "send()", SystemExit),
+        (raise_on_signal, "send()", TimeoutError),
+        (signal.SIG_IGN, "install(); send()", SystemExit),
+        (exit_on_signal, "try: send()\n finally: raise ValueError", ValueError),
+        (signal.default_int_handler, "try: send()\n except BaseException: exit(1)", SystemExit),
+    ],
+)
+def test_signal_stops_the_caller(  # noqa: PLR0917
+    define: Define, settings: Any, way: str, callback: Any, body: str, error_class: type[Exception]
+) -> None:
+    signal.signal(signal.SIGTERM, callback)
+    job = define(
+        f"@task\ndef job():\n {body}",
+        send=lambda: signal.raise_signal(signal.SIGTERM),
+        install=lambda: signal.signal(signal.SIGTERM, exit_on_signal),
+        exit=sys.exit,
+    ).job
+
+    with pytest.raises(error_class):
+        run_with(way, job, settings)
+
+
+@pytest.mark.usefixtures("default_client", "_restore_sigterm")
+@each_way
+def test_error_from_the_tasks_own_signal_handler_is_its_result(
+    define: Define, settings: Any, way: str
+) -> None:
+    def work() -> None:
+        signal.signal(signal.SIGTERM, raise_on_signal)
+        signal.raise_signal(signal.SIGTERM)
+
+    job = define("@task(max_attempts=1)\ndef job(): work()", work=work).job
+
+    assert run_with(way, job, settings).errors[-1].exception_class is TimeoutError
+
+
+def test_exit_is_a_result_while_the_caller_handles_an_interruption(define: Define) -> None:
+    job = define("@task\ndef job(unused):\n del unused\n exit(1)", exit=sys.exit).job
+
+    try:
+        raise KeyboardInterrupt
+    except KeyboardInterrupt:
+        assert job.apply(None).status == "FAILED"
+
+
+@pytest.mark.usefixtures("default_client")
+@each_way
+def test_django_is_not_left_patched(define: Define, settings: Any, way: str) -> None:
+    jobs = define("@task\ndef inner(): pass\n@task\ndef job(): inner.apply()")
+
+    assert run_with(way, jobs.job, settings).status == "SUCCESSFUL"
+    assert transaction.Atomic.__exit__.__code__.co_filename == transaction.__file__
+
+
+@pytest.mark.usefixtures("default_client")
+@pytest.mark.django_db
+@each_way
+def test_savepoint_is_invisible_in_a_test_case(
+    define: Define, settings: Any, django_assert_num_queries: Any, way: str
+) -> None:
+    def work() -> None:
+        with transaction.atomic(durable=True, savepoint=False):
+            Group.objects.count()
+
+    job = define("@task\ndef job(): work()", work=work).job
+
+    with django_assert_num_queries(1):
+        assert run_with(way, job, settings).status == "SUCCESSFUL"
+
+
+@pytest.mark.usefixtures("default_client")
+@pytest.mark.django_db
+@each_way
+def test_writes_that_are_rolled_back_are_never_announced(
+    define: Define, settings: Any, request: Any, way: str
+) -> None:
+    def work() -> None:
+        transaction.on_commit(pytest.fail)
+        with contextlib.suppress(IntegrityError):
+            Group.objects.bulk_create([Group(name="same"), Group(name="same")])
+
+    statuses = []
+
+    def receive(task_result: Any, **_: object) -> None:
+        statuses.append((task_result.status, Group.objects.count()))
+
+    compat.task_finished.connect(receive)
+    request.addfinalizer(lambda: compat.task_finished.disconnect(receive))
+
+    result = run_with(
+        way, define("@task(max_attempts=1)\ndef job(): work()", work=work).job, settings
+    )
+
+    assert statuses == [("FAILED", 0)]
+    assert "transaction.atomic()" in result.errors[-1].message
+    assert pytest.fail not in [hook for _savepoints, hook, _robust in connection.run_on_commit]
+
+
+@pytest.mark.usefixtures("default_client")
+@pytest.mark.django_db(transaction=True)
+@each_way
+def test_loss_of_the_callers_transaction_is_raised(define: Define, settings: Any, way: str) -> None:
+    job = define("@task\ndef job(): connection.close()", connection=connection).job
+    if way == "run_until_empty":
+        job.enqueue()
+
+    with transaction.atomic(), pytest.raises(transaction.TransactionManagementError, match="ended"):
+        run_with(way, job, settings)

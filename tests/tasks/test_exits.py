@@ -233,10 +233,9 @@ def test_rollback_of_the_caller_does_not_affect_an_eager_task(
     command = partial(run_command, is_rolled_back=is_rolled_back)
     source = f"@task\n{COMMAND_TASKS[kind]}"
     job = define(source, command=command, acommand=sync_to_async(command)).job
-    exits.watch_rollbacks()
 
     try:
-        with transaction.atomic():
+        with exits.RollbackWatcher(), transaction.atomic():
             raise ValueError
     except ValueError:
         result = job.enqueue()
@@ -275,7 +274,10 @@ def test_exit_caused_by_a_signal_is_a_failure(define, callback) -> None:
 
     define("@task(group='g')\ndef job(): work()", work=work).job.enqueue()
 
-    assert run_and_count_unfinished() == 1
+    with contextlib.suppress(SystemExit):  # It may be raised again, after the settlement.
+        run_until_empty(raise_errors=False)
+
+    assert get_queue().explain("g").group.failures == 1
 
 
 def test_exit_is_a_failure_if_a_signal_may_have_set_a_flag(define) -> None:

@@ -363,7 +363,8 @@ def test_only_the_tasks_own_integrity_error_is_expected(
     def violate(*_args: object) -> None:
         raise IntegrityError
 
-    monkeypatch.setattr(inbox_queries, "record", violate)
+    if is_from_inbox:
+        monkeypatch.setattr(inbox_queries, "record", violate)
     work = sell if is_from_inbox else violate
     on_error = {IntegrityError: "fail"}
     job = define_job(

@@ -4,6 +4,9 @@ The inbox has one record per message. It also has one "fence row" per group, whi
 under which the group's last transaction was committed. A transaction only updates a fence row if it
 is as the transaction read it, so of two workers that handle a group at once, only one commits.
 
+A call that was declined or cancelled has a record too, so that it can't run again after its group
+has continued. Such a record has an *ending*, which is only read if the message is delivered again.
+
 "Older workers" are those of releases that predate the records. They detect a redelivery by the ids
 in the fence row, and can run alongside newer workers during an upgrade.
 
@@ -18,7 +21,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping, Sequence
 from functools import cache
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from django.db import IntegrityError, OperationalError, connections, transaction
 
@@ -86,6 +89,16 @@ class State(NamedTuple):
         keys = _possible_lease_keys(delivery)
         fences = {key: self.fences[key] for key in keys if key in self.fences}
         return State(fences, self.handled_ids & {delivery.id})
+
+
+class Ending(NamedTuple):
+    """How a call has ended for good, without its writes."""
+
+    outcome: Literal["declined", "cancelled"]
+    error: bytes
+    """The result of `encode_error`."""
+    message_ids: Sequence[str] = ()
+    """When it is written, the ids of the call's message and of those that it has superseded."""
 
 
 class _FenceWrite(NamedTuple):
@@ -177,6 +190,29 @@ def record(
         raise IntegrityError("another worker handled a message in this group at the same time")
 
 
+def record_ending(using: str, queue: str, ending: Ending) -> None:
+    """Add an ending to records, in the transaction that has called `record`."""
+    for chunk in chunked(list(ending.message_ids), MAX_ROWS_PER_QUERY):
+        condition, values = sql.is_in(using, "message_id", chunk)
+        query = f"UPDATE {sql.scan(using, InboxRecord, 'gq_inbox_message')}"
+        sql.execute(
+            using,
+            f"{query} SET ending = %s, error = %s WHERE queue_key = %s AND {condition}",
+            [ending.outcome, ending.error, queries.get_queue_key(queue), *values],
+        )
+
+
+def read_endings(using: str, queue: str, message_ids: Collection[str]) -> dict[str, Ending]:
+    """Return the endings of those recorded messages that haven't succeeded, by id."""
+    condition, values = sql.is_in(using, "message_id", message_ids)
+    query = (
+        f"SELECT message_id, ending, error FROM {sql.scan(using, InboxRecord, 'gq_inbox_message')}"
+        f" WHERE queue_key = %s AND {condition} AND ending IS NOT NULL"
+    )
+    rows = sql.select(using, query, [queries.get_queue_key(queue), *values])
+    return {message_id: Ending(outcome, bytes(error)) for message_id, outcome, error in rows}
+
+
 def probe(using: str, delivery: Delivery) -> bool | None:
     """Return whether a message has a record, or None if a transaction is still writing one.
 
@@ -216,7 +252,7 @@ def record_superseded(using: str, delivery: Delivery, message_ids: Collection[st
 
 
 def has_record(using: str, queue: str, message_id: str) -> bool:
-    """Return whether a `once` handler has committed a message."""
+    """Return whether a `once` handler has committed, declined or cancelled a message."""
     return bool(sql.select(using, *_select_records(using, queue, [message_id])))
 
 

@@ -23,13 +23,13 @@ import math
 import time
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
-from groupqueue import signals
+from groupqueue import conf, signals
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.calls.worker import Blame
-from groupqueue.core.settlements import Settlement
+from groupqueue.core.settlements import Settlement, TaskSuccess
 from groupqueue.exceptions import StaleLease
 from groupqueue.handlers import Handler, registered
 from groupqueue.worker import blame, timeouts
@@ -41,6 +41,9 @@ from groupqueue.worker.execution.preparation import decode, load
 from groupqueue.worker.lease_table import LeaseTable
 from groupqueue.worker.leases import SETTLED, WAITING, OwnedLease
 from groupqueue.worker.logs import get_log_fields
+
+if TYPE_CHECKING:
+    from groupqueue.outbox.inbox.queries import Ending
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -217,7 +220,7 @@ class Quarantine:
         """Apply the policy to a prepared message that crashed or timed out, unless it committed."""
         call = HandlerCall.of([owned])
         handler = call.handler
-        is_committed = _is_committed(call)
+        is_committed, ending = _read_inbox(call)
         if is_committed is None:
             log.warning(
                 "Group %r is waiting until the database shows whether its message committed",
@@ -225,7 +228,10 @@ class Quarantine:
                 extra={"action": "recount_failed", "group": owned.lease.group},
             )
             self._table.resolve(owned, Settlement.release(owned.lease, PARKED_SECONDS))
-        elif is_committed:  # Run no more of the project's code, which may crash again.
+        elif ending:  # As for a success, run no more of the project's code, which may crash again.
+            _clear_evidence_when_settled(owned)
+            self._table.resolve(owned, _get_ending_settlement(call, ending))
+        elif is_committed:
             _clear_evidence_when_settled(owned)
             # Only tasks have `get_result`. Their acknowledgement also stores a result.
             result = handler.get_result(call.deliveries[0]) if handler.get_result else None
@@ -308,14 +314,27 @@ def _clear_evidence_when_settled(owned: OwnedLease) -> None:
     owned.lease = owned.lease._replace(is_alone=True)
 
 
-def _is_committed(call: HandlerCall) -> bool | None:
-    """Return whether `once` has committed a call's message, or None if that isn't known yet."""
-    if not call.handler.once:
-        return False
-    try:
-        from groupqueue.worker.execution.inbox import is_committed  # noqa: PLC0415 - optional app
+def _get_ending_settlement(call: HandlerCall, ending: Ending) -> Settlement:
+    """Return the settlement for a message that an earlier delivery has declined or cancelled."""
+    delivery = call.deliveries[0]
+    lease = call.leases[0].lease
+    if ending.outcome == "cancelled":
+        return Settlement.release(lease)._replace(note="cancel")
+    retention_ms = conf.get_result_ms(delivery.topic, delivery.payload)
+    result = TaskSuccess(lease, ending.error, retention_ms) if retention_ms else None
+    return Settlement.decline(lease)._replace(result=result)
 
-        return is_committed(call.handler.once, call.deliveries[0])
+
+def _read_inbox(call: HandlerCall) -> tuple[bool | None, Ending | None]:
+    """Return whether `once` has recorded a call's message, or None if unknown, and any ending."""
+    using = call.handler.once
+    if not using:
+        return False, None
+    try:
+        from groupqueue.worker.execution import inbox  # noqa: PLC0415 - optional app
+
+        is_committed = inbox.is_committed(using, call.deliveries[0])
+        return is_committed, inbox.read_ending(using, call.deliveries[0]) if is_committed else None
     except Exception as error:
         log.warning(
             "Could not check whether a message that crashed had committed: %s",
@@ -323,4 +342,4 @@ def _is_committed(call: HandlerCall) -> bool | None:
             extra={"action": "recount_failed", "group": call.leases[0].lease.group},
         )
         # Waiting only helps if the error is transient.
-        return None if call.queue.policy.is_outage(error) else False
+        return (None if call.queue.policy.is_outage(error) else False), None

@@ -22,8 +22,9 @@ from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.inspection.explanations import decode_explanation
+from groupqueue.core.task_errors import AlreadyDeclined, decode_error
 from groupqueue.database.scope import once_database
-from groupqueue.exceptions import GroupQueueError, Snooze, StaleLease
+from groupqueue.exceptions import GroupQueueError, Snooze, StaleLease, TaskCancelled
 from groupqueue.outbox.inbox import queries as inbox_queries
 from groupqueue.outbox.inbox.transaction import autocommit, handler_transaction
 from groupqueue.queues import get_queue
@@ -62,6 +63,7 @@ def call_once(
     on_error: Callable[[], None] = _ignore,
     idle_seconds: float | None = None,
     verifies_lease: bool = False,
+    ending: inbox_queries.Ending | None = None,
 ) -> Any:
     """Call a handler, skipping the messages that have already been handled.
 
@@ -78,6 +80,7 @@ def call_once(
         idle_seconds: How long PostgreSQL keeps the transaction open after the inbox write, if this
             process stops responding.
         verifies_lease: Whether to commit only if Redis confirms the lease after the inbox write.
+        ending: What to record instead of a success.
 
     Returns:
         The return value of the call that was committed, or None if all messages were skipped.
@@ -85,6 +88,8 @@ def call_once(
     Raises:
         StaleLease: If a lease has ended. Nothing is committed.
         Snooze: If an earlier delivery's transaction is still open, or the lease can't be verified.
+        AlreadyDeclined: If an earlier delivery of one of the messages was declined.
+        TaskCancelled: If an earlier delivery was cancelled.
     """
     for read in _get_readers(first_read):
         attempt = _attempt(
@@ -96,6 +101,7 @@ def call_once(
             on_error,
             idle_seconds,
             verifies_lease=verifies_lease,
+            ending=ending,
         )
         # After a conflict, the next attempt skips the messages that the other worker has handled.
         with contextlib.suppress(_Conflict), attempt as unhandled:
@@ -141,6 +147,13 @@ async def acall_once(
     raise _repeated_conflict(argument)
 
 
+def to_error(ending: inbox_queries.Ending, queue: str) -> AlreadyDeclined | TaskCancelled:
+    """Return the error that makes a delivery end as an earlier one has."""
+    if ending.outcome == "cancelled":
+        return TaskCancelled()
+    return AlreadyDeclined(decode_error(ending.error, conf.get_config(queue).codec))
+
+
 def _repeated_conflict(argument: Delivery | list[Delivery]) -> StaleLease:
     error = StaleLease(_as_list(argument)[0].lease)
     error.args = (f"the inbox changed during {MAX_TRIES} attempts. {STALE_READS_HINT}",)
@@ -166,6 +179,7 @@ def _attempt(  # noqa: PLR0917
     idle_seconds: float | None,
     *,
     verifies_lease: bool,
+    ending: inbox_queries.Ending | None = None,
 ) -> Iterator[Delivery | list[Delivery] | None]:
     """Open a transaction and yield the messages that haven't been handled yet, if any.
 
@@ -192,6 +206,8 @@ def _attempt(  # noqa: PLR0917
                 has_handler_returned = True
                 inbox_queries.record(using, new, state.fences, idle_seconds)
                 is_recorded = True
+                if ending:
+                    inbox_queries.record_ending(using, new[0].queue, ending)
                 if verifies_lease:
                     _verify_lease(deliveries[0])
                 # Check again, because the insert may have waited for another transaction.
@@ -240,8 +256,11 @@ def _skip_handled(
             inbox_queries.refresh(using, queue, repeated_ids)
     else:  # On a server, a single statement leaves no transaction open if this host dies.
         inbox_queries.refresh(using, queue, repeated_ids)
+    endings = inbox_queries.read_endings(using, queue, repeated_ids)
     # A failure in the rest of the batch must not count against already handled messages.
     for delivery in deliveries:
+        if delivery.id in endings:  # If others are unfinished too, the batch will be split.
+            raise to_error(endings[delivery.id], queue)
         if delivery.id in repeated_ids:
             delivery.acknowledge()
     return new

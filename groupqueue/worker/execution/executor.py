@@ -24,7 +24,7 @@ import os
 import sys
 import time
 import weakref
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import cache, partial
 from types import ModuleType
 from typing import Any
@@ -33,6 +33,7 @@ from asgiref.sync import sync_to_async
 from django.dispatch import Signal
 
 from groupqueue import signals
+from groupqueue.core.delivery import Delivery
 from groupqueue.core.exception_chains import get_exc_info, unmask
 from groupqueue.core.settlements import Settlement
 from groupqueue.database import pending_migrations
@@ -44,7 +45,11 @@ from groupqueue.worker.execution.database_connections import (
     check_transactions,
     has_manual_commits,
 )
-from groupqueue.worker.execution.failures import get_failure_result, get_failure_signal
+from groupqueue.worker.execution.failures import (
+    get_ending,
+    get_failure_result,
+    get_failure_signal,
+)
 from groupqueue.worker.execution.forks import exit_fork
 from groupqueue.worker.execution.middleware import CallMiddleware, get_middleware
 from groupqueue.worker.execution.sync_to_async_threads import detach_stray_loop
@@ -67,8 +72,7 @@ def run(call: HandlerCall) -> CallResult:
     """Run a sync call. A handler that leaves a transaction open fails."""
     if call.is_lost:
         return _release(call)
-    for delivery in call.deliveries:
-        delivery.get_call = weakref.ref(call)  # Lets `lease_lost` check whether a lease expired.
+    link_deliveries(call)
     middleware = get_middleware(call)
     if middleware is None:  # Avoid nullcontext(), which costs as much as a fast handler.
         return invoke(call, None, check_transactions)
@@ -91,8 +95,7 @@ async def arun(
     """
     if call.is_lost:
         return _release(call)
-    for delivery in call.deliveries:
-        delivery.get_call = weakref.ref(call)
+    link_deliveries(call)
     middleware = get_middleware(call)
     if middleware is None:
         return await ainvoke(call, None, check, wrap=wrap)
@@ -100,6 +103,12 @@ async def arun(
         middleware.record(await ainvoke(call, middleware, check, wrap=wrap))
         detach_stray_loop()  # A receiver may have left one.
     return middleware.take_result()
+
+
+def link_deliveries(call: HandlerCall) -> None:
+    """Let each delivery find its call, for example to check whether a lease has expired."""
+    for delivery in call.deliveries:
+        delivery.get_call = weakref.ref(call)
 
 
 def invoke(
@@ -114,6 +123,7 @@ def invoke(
     fails and nothing is acknowledged. Errors that aren't in `catch` propagate.
     """
     handler = call.handler
+    call.check = check
     try:
         if middleware is not None and middleware.entry_error is not None:
             # The handler can't run, but it doesn't need to if an earlier delivery has committed.
@@ -146,7 +156,8 @@ def invoke(
             is_left_open = False
         except Exception:
             is_left_open = True
-        return _send_signals(call, _fail(call, error, is_left_open=is_left_open))
+        finished = _get_finished(call, is_left_open=is_left_open)
+        return _send_signals(call, _fail(call, unmask(error), finished))
     result = _succeed(call)
     return _send_signals(call, result) if signals.message_succeeded.receivers else result
 
@@ -161,6 +172,7 @@ async def ainvoke(
 ) -> CallResult:
     """Async version of `invoke`. `wrap` is applied to the handler, inside any transaction."""
     handler = call.handler
+    call.check = check
     try:
         if middleware is not None and middleware.entry_error is not None:
             # The handler can't run, but it doesn't need to if an earlier delivery has committed.
@@ -185,9 +197,8 @@ async def ainvoke(
             is_left_open = False
         except Exception:
             is_left_open = True
-        # `_fail` asks whether a pending migration explains the error, and mustn't block the loop.
-        await pending_migrations.refresh(error)
-        return await _asend_signals(call, _fail(call, error, is_left_open=is_left_open))
+        finished = _get_finished(call, is_left_open=is_left_open)
+        return await _asend_signals(call, await _afail(call, unmask(error), finished))
     result = _succeed(call)
     if signals.message_succeeded.receivers:
         await _asend_signals(call, result)
@@ -324,13 +335,30 @@ def _succeed(call: HandlerCall) -> CallResult:
     return CallResult(finished, seconds, Settlement.release(call.leases[0].lease))
 
 
-def _fail(call: HandlerCall, error: BaseException, *, is_left_open: bool) -> CallResult:
-    """Return the result of a call that raised an error, and may have left a transaction open."""
+def _get_finished(call: HandlerCall, *, is_left_open: bool) -> Sequence[Delivery]:
+    """Return what to acknowledge of a call that failed, and may have left a transaction open."""
     if is_left_open or has_manual_commits():  # The worker is about to roll back.
         call.close_scope()
     # An open transaction may contain the writes of messages that a batch has acknowledged.
-    finished = () if is_left_open else call.get_acknowledged()
-    return get_failure_result(call, unmask(error), finished)
+    return () if is_left_open else call.get_acknowledged()
+
+
+def _fail(call: HandlerCall, error: BaseException, finished: Sequence[Delivery]) -> CallResult:
+    """Return the result of a call that raised an error."""
+    if call.handler.once and (outcome := get_ending(call, error, finished)):
+        error = _import_inbox().record_ending(call, outcome, error, finished)
+    return get_failure_result(call, error, finished)
+
+
+async def _afail(
+    call: HandlerCall, error: BaseException, finished: Sequence[Delivery]
+) -> CallResult:
+    """Async version of `_fail`."""
+    if call.handler.once and (outcome := get_ending(call, error, finished)):
+        error = await sync_to_async(_import_inbox().record_ending)(call, outcome, error, finished)
+    # The result depends on whether a pending migration explains the error, which may block.
+    await pending_migrations.refresh(error)
+    return get_failure_result(call, error, finished)
 
 
 def _get_signals(call: HandlerCall, result: CallResult) -> Iterator[tuple[Signal, dict[str, Any]]]:

@@ -21,7 +21,7 @@ import random
 import time
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from django.db import IntegrityError
 from django.dispatch import Signal
@@ -35,6 +35,7 @@ from groupqueue.core.generated_groups import is_generated
 from groupqueue.core.messages import Lease
 from groupqueue.core.retries import UNLIMITED_ATTEMPTS, RetryPolicy
 from groupqueue.core.settlements import Settlement
+from groupqueue.core.task_errors import AlreadyDeclined
 from groupqueue.core.text_formatting import format_error, format_stored_traceback
 from groupqueue.database import failover, pending_migrations
 from groupqueue.exceptions import (
@@ -60,6 +61,8 @@ MIGRATION_BACKOFF_CAP_SECONDS = 15.0
 # interval, so that an idle worker learns when the group is due.
 NEW_TASK_SECONDS = (2.0, 4.0)
 _EXHAUSTED = ("halt", "dead", "dead_group")
+
+EndingOutcome = Literal["declined", "cancelled"]
 
 message_declined = Signal()
 """Sent in place of `message_failed` for an expected error, with its `delivery` and `error`."""
@@ -105,6 +108,26 @@ def get_failure_result(
             _log_dropped_tick(blamed)
             return CallResult(call.deliveries, seconds)
     return _apply_retry_policy(call, error, finished, blamed, seconds)
+
+
+def get_ending(
+    call: HandlerCall, error: BaseException, finished: Sequence[Delivery]
+) -> EndingOutcome | None:
+    """Return whether `get_failure_result` would remove a message as declined or cancelled."""
+    if call.is_abandoned or call.is_committed:
+        return None
+    if _is_cancelled(call, error):
+        return "cancelled"
+    is_sole_message = len(call.leases) == 1 and len(call.get_unfinished(finished)) == 1
+    return (
+        "declined" if is_sole_message and _is_expected(call, error) and not call.is_lost else None
+    )
+
+
+def was_asked_to_stop(call: HandlerCall) -> bool:
+    """Return whether a call is a task that is known to have been cancelled while it ran."""
+    reporter = call.deliveries[0].reporter
+    return reporter is not None and reporter.is_cancelled
 
 
 def get_failure_signal(
@@ -176,23 +199,28 @@ def _get_cancelled_result(
     call: HandlerCall, error: BaseException, seconds: float
 ) -> CallResult | None:
     """Return the result of a cancelled task, to which no retry policy applies, or else None."""
-    if call.handler.get_result is None:  # Only tasks can be cancelled while they run.
-        return None
-    delivery = call.deliveries[0]
-    was_asked_to_stop = delivery.reporter is not None and delivery.reporter.is_cancelled
     if call.is_committed:  # After `once` has committed, it is too late to cancel.
-        return _ignore_error(call, error, seconds) if was_asked_to_stop else None
-    if isinstance(error, TaskCancelled):
-        note = "cancel"
-    elif was_asked_to_stop and not _is_expected(call, error):  # An expected error is an answer.
-        note = "cancel failed"  # The task may have taken effect, so it keeps its dedup key.
-    else:
+        return _ignore_error(call, error, seconds) if was_asked_to_stop(call) else None
+    if not _is_cancelled(call, error):
         return None
-    # With either note, Redis removes the task instead of delivering it again.
-    return CallResult((), seconds, Settlement.release(delivery.lease)._replace(note=note), error)
+    # After any other error, the task may have taken effect, so it keeps its dedup key. With either
+    # note, Redis removes the task instead of delivering it again.
+    note = "cancel" if isinstance(error, TaskCancelled) else "cancel failed"
+    release = Settlement.release(call.deliveries[0].lease)
+    return CallResult((), seconds, release._replace(note=note), error)
+
+
+def _is_cancelled(call: HandlerCall, error: BaseException) -> bool:
+    if call.handler.get_result is None:  # Only tasks can be cancelled while they run.
+        return False
+    if isinstance(error, TaskCancelled):
+        return True
+    return was_asked_to_stop(call) and not _is_expected(call, error)  # That error is an answer.
 
 
 def _is_expected(call: HandlerCall, error: BaseException) -> bool:
+    if isinstance(error, AlreadyDeclined):
+        return True
     # A call that is overdue may have failed because of its timeout. After `once` has committed, the
     # error comes from a commit hook, and the work is done.
     if call.timeout or call.is_committed or isinstance(error, InboxIntegrityError):

@@ -17,13 +17,17 @@ from typing import Any
 
 from django.db import connections, transaction
 
-from groupqueue import signals
+from groupqueue import conf, signals
 from groupqueue.core.delivery import Delivery
+from groupqueue.core.task_errors import AlreadyDeclined, encode_error, serialize_error
+from groupqueue.core.text_formatting import format_error
 from groupqueue.database.query_timeouts import query_timeout
+from groupqueue.exceptions import GroupQueueError, Snooze, StaleLease, TaskCancelled
 from groupqueue.outbox.inbox import queries as inbox_queries
 from groupqueue.outbox.inbox.transaction import autocommit
 from groupqueue.worker.call import HandlerCall
-from groupqueue.worker.execution.exactly_once import acall_once, call_once
+from groupqueue.worker.execution.exactly_once import acall_once, call_once, to_error
+from groupqueue.worker.execution.failures import EndingOutcome, was_asked_to_stop
 
 MIN_IDLE_SECONDS = 5.0
 """The least time that `once` allows between the inbox write and the commit."""
@@ -37,17 +41,42 @@ def run_once(call: HandlerCall, function: Callable[[Any], Any], argument: Any) -
         function,
         argument,
         using=handler.once,
-        has_lease=lambda: call.expires_at > time.monotonic(),
+        has_lease=partial(_has_lease, call),
         first_read=partial(read_inbox, call),
         on_commit=call.record_commit,
         on_error=call.record_error,
-        idle_seconds=max(call.leases[0].source.visibility_seconds, MIN_IDLE_SECONDS),
-        # If Redis loses this message during the call, the restored copy may be coalesced with
-        # messages that this call hasn't seen. After a commit, the inbox would skip the copy, and so
-        # those messages too. Therefore only commit if Redis confirms the lease. Without DURABLE
-        # there is usually no copy, and rolling back would lose the message.
-        verifies_lease=handler.coalesce and call.queue.durable,
+        idle_seconds=_get_idle_seconds(call),
+        verifies_lease=_must_verify_lease(call),
     )
+
+
+def record_ending(
+    call: HandlerCall, outcome: EndingOutcome, error: BaseException, finished: Sequence[Delivery]
+) -> BaseException:
+    """Record that an error declines or cancels a call. Return the error to settle it with.
+
+    The group is about to continue. If only Redis knew why, a loss would run the message again, and
+    it could commit behind its successors.
+    """
+    delivery = call.get_unfinished(finished)[0]
+    try:
+        is_recorded = _write_ending(call, delivery, outcome, error)
+    except (AlreadyDeclined, TaskCancelled) as earlier:
+        return earlier
+    except Exception as cause:
+        if was_asked_to_stop(call):  # Redis removes it in any case.
+            return error
+        if isinstance(cause, Snooze | StaleLease):
+            return cause
+        unrecorded = GroupQueueError(
+            f"the call was {outcome}, but the inbox could not record that: {format_error(cause)}"
+        )
+        unrecorded.__cause__ = cause  # It decides whether this is an outage.
+        return unrecorded
+    if not is_recorded:  # The call has committed after all, here or in another worker.
+        call.record_commit()
+        _recover_result(call)
+    return error
 
 
 def read_inbox(
@@ -86,23 +115,27 @@ def record_superseded(using: str, delivery: Delivery, message_ids: Sequence[str]
 def recover_commit(call: HandlerCall) -> bool:
     """Mark a call as committed if the inbox has all of its messages, and return whether it is.
 
-    For a call whose handler can't start, because a required middleware has failed.
+    For a call whose handler can't start, because a required middleware has failed. If its first
+    message was declined or cancelled, raise the error that repeats that.
     """
-    handler = call.handler
     deliveries = call.deliveries
-    using = handler.once
+    using = call.handler.once
+    endings: dict[str, inbox_queries.Ending] = {}
     with contextlib.suppress(Exception):  # The inbox may depend on the middleware that failed.
         with autocommit(using), query_timeout(connections[using]), transaction.atomic(using=using):
             handled_ids = inbox_queries.read(using, deliveries).handled_ids
-        if all(delivery.id in handled_ids for delivery in deliveries):
+            if handled_ids:
+                endings = inbox_queries.read_endings(using, call.queue.name, handled_ids)
+        if not endings and all(delivery.id in handled_ids for delivery in deliveries):
             call.record_commit()
-            if handler.get_result:  # It is a task, whose settlement must store a result.
-                deliveries[0].task_result = handler.get_result(deliveries[0])
+            _recover_result(call)
+    if ending := endings.get(deliveries[0].id):
+        raise to_error(ending, call.queue.name)
     return call.is_committed
 
 
 def is_committed(using: str, delivery: Delivery) -> bool | None:
-    """Return whether an earlier delivery of a message committed, or None if it still may commit.
+    """Return whether an earlier delivery of a message has a record, or None if it may get one.
 
     The connection stays open. The dispatcher, which calls this, applies CONN_MAX_AGE to it.
     """
@@ -111,6 +144,58 @@ def is_committed(using: str, delivery: Delivery) -> bool | None:
             return True
         # A dead process's transaction may still be open. Its record is invisible, but not its lock.
         return inbox_queries.probe(using, delivery)
+
+
+def read_ending(using: str, delivery: Delivery) -> inbox_queries.Ending | None:
+    """Return the ending of a message for which `is_committed` is true, or None if it succeeded."""
+    with autocommit(using):
+        return inbox_queries.read_endings(using, delivery.queue, [delivery.id]).get(delivery.id)
+
+
+def _write_ending(
+    call: HandlerCall, delivery: Delivery, outcome: EndingOutcome, error: BaseException
+) -> bool:
+    """Record an ending, and return False if the message turns out to have succeeded."""
+    stored = serialize_error(error)._replace(is_expected=outcome == "declined")
+    if not conf.get_result_ms(delivery.topic, delivery.payload):  # The text mustn't be stored.
+        stored = stored._replace(traceback="", message="")
+    encoded = encode_error(stored, delivery.topic, call.queue.codec)
+    # The superseded messages share the ending, and `read_inbox` has given them records.
+    message_ids = [delivery.id, *call.leases[0].superseded_ids]
+    has_run = call_once(
+        lambda _: True,
+        delivery,
+        using=call.handler.once,
+        has_lease=partial(_has_lease, call),
+        idle_seconds=_get_idle_seconds(call),
+        verifies_lease=_must_verify_lease(call),
+        ending=inbox_queries.Ending(outcome, encoded, message_ids),
+    )
+    return bool(has_run)
+
+
+def _recover_result(call: HandlerCall) -> None:
+    """If a committed call is a task, give its settlement a result to store."""
+    delivery = call.deliveries[0]
+    if call.handler.get_result and delivery.task_result is None:
+        with contextlib.suppress(GroupQueueError):
+            delivery.task_result = call.handler.get_result(delivery)
+
+
+def _has_lease(call: HandlerCall) -> bool:
+    return call.expires_at > time.monotonic()
+
+
+def _get_idle_seconds(call: HandlerCall) -> float:
+    return max(call.leases[0].source.visibility_seconds, MIN_IDLE_SECONDS)
+
+
+def _must_verify_lease(call: HandlerCall) -> bool:
+    # If Redis loses this message during the call, the restored copy may be coalesced with messages
+    # that this call hasn't seen. After a commit, the inbox would skip the copy, and so those
+    # messages too. Therefore only commit if Redis confirms the lease. Without DURABLE there is
+    # usually no copy, and rolling back would lose the message.
+    return call.handler.coalesce and call.queue.durable
 
 
 def _reserve_queued_calls(call: HandlerCall, using: str) -> list[HandlerCall]:

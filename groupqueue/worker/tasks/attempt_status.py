@@ -24,7 +24,7 @@ from groupqueue.core import calls
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.exception_chains import get_traceback
 from groupqueue.core.settlements import TaskSuccess
-from groupqueue.core.task_errors import encode_error, shorten_errors
+from groupqueue.core.task_errors import encode_error, serialize_error, shorten_errors
 from groupqueue.core.task_results import MAX_ENTRIES, TaskEvent, TaskRecord, TaskState, Unrecorded
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable, StaleLease
 from groupqueue.handlers.argument_types import Arguments
@@ -39,7 +39,7 @@ from groupqueue.tasks.compat import (
     task_started,
 )
 from groupqueue.tasks.serialization import deserialize_task
-from groupqueue.tasks.stored_results import build_result, encode_return_value, serialize_error
+from groupqueue.tasks.stored_results import build_result, encode_return_value
 
 MAX_SHARED_RESULT_BYTES = 4096
 """The largest return value that a settlement carries if its lease has several messages."""
@@ -132,6 +132,11 @@ class Attempt:
             with contextlib.suppress(ServerUnavailable):
                 self._record("RUNNING")  # This also reads the earlier entries.
         self._keep_earlier_value()
+
+    @property
+    def announces_success(self) -> bool:
+        """Whether `succeed` will store or send anything, ahead of the message's settlement."""
+        return self._result is not None or self.must_record_success()
 
     def must_record_success(self) -> bool:
         """Return whether the result has to be stored before the message is settled.

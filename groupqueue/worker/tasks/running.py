@@ -16,7 +16,7 @@ import os
 import sys
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn, cast
 
 from asgiref.sync import sync_to_async
 from django.core.signals import setting_changed
@@ -42,6 +42,7 @@ from groupqueue.tasks.lazy_values import LAZY_TYPES, check_has_run
 from groupqueue.tasks.loading import load_task
 from groupqueue.tasks.progress import check_cancellation, redis_threads
 from groupqueue.tasks.running import arun, run
+from groupqueue.worker.call import HandlerCall
 from groupqueue.worker.execution import stray_loops, task_progress
 from groupqueue.worker.execution.failures import message_declined, task_cancelled
 from groupqueue.worker.execution.sync_to_async_threads import detach_stray_loop
@@ -155,6 +156,8 @@ def _run(
 
     try:
         has_run = once(call, delivery) if once else call(delivery)
+        if attempt.announces_success:
+            _check_transactions(delivery)
     except (Exception, SystemExit) as error:
         if os.getpid() == pid and _may_be_cancelled(run, delivery, error):
             check_cancellation(delivery)
@@ -205,6 +208,8 @@ async def _arun(
             has_run = await once(call, delivery)
         else:
             has_run = await call(delivery)
+        if attempt.announces_success:
+            await _check_transactions(delivery)
     except (Exception, SystemExit, asyncio.CancelledError) as error:  # A timeout causes the last.
         if os.getpid() == pid and _may_be_cancelled(arun, delivery, error):
             check = partial(check_cancellation, delivery)
@@ -217,6 +222,11 @@ async def _arun(
         uses_redis=attempt.must_record_success(),
         has_receivers=attempt.has_finish_receivers,
     )
+
+
+def _check_transactions(delivery: Delivery) -> Any:
+    """Run the worker's check early, so that writes which it rolls back aren't called a success."""
+    return cast(Callable[[], HandlerCall], delivery.get_call)().check()
 
 
 def _may_be_cancelled(base: Handler[Any], delivery: Delivery, error: BaseException) -> bool:

@@ -107,7 +107,7 @@ def finish_migrating(
     monkeypatch.setattr(pending_migrations, "MAX_WAIT_SECONDS", 60)
     settings.MIGRATION_MODULES = dict.fromkeys(("admin", "auth", "contenttypes", "sessions"))
     settings.MIGRATION_MODULES["groupqueue"] = None
-    recorder, name = MigrationRecorder(connection), ("groupqueue_outbox", "0006_listing_function")
+    recorder, name = MigrationRecorder(connection), ("groupqueue_outbox", "0007_inbox_endings")
     recorder.record_unapplied(*name)
     return lambda: recorder.record_applied(*name)
 
@@ -158,7 +158,7 @@ def test_missing_column_is_transient_until_migrate_ends(
     assert is_retried(is_async=is_async)
     assert is_retried(is_async=is_async, after_error=finish_migrating)
     assert not is_retried(is_async=is_async)
-    assert caplog.text.count("groupqueue_outbox.0006_listing_function") == 1
+    assert caplog.text.count("groupqueue_outbox.0007_inbox_endings") == 1
 
 
 @pytest.mark.parametrize("database", [SQLite], indirect=True)

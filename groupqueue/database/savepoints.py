@@ -1,0 +1,166 @@
+"""Protect a caller's transactions from a task or handler that runs inside them.
+
+In a worker, a database error ends one statement. In the caller's transaction, it would make Django
+or PostgreSQL roll back the caller's work too, and the caller may never see the exception.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import deque
+from collections.abc import Callable, Iterator
+from typing import Any, Self
+
+from django.db import Error, connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.transaction import TransactionManagementError
+
+from groupqueue.database.connection_patches import (
+    disable_automatic_close,
+    is_automatic_close_disabled,
+    restore_automatic_close,
+)
+
+_POSTGRESQL_IN_ERROR = 3
+
+
+class Savepoints:
+    """A savepoint in each transaction that this thread has open, as a context manager.
+
+    Unlike `atomic()`, this only rolls back if a transaction is broken. Any other exception leaves
+    the writes in place, as it does in a worker.
+    """
+
+    def __init__(self) -> None:
+        self._connections = find_transactions()
+        self._stack = contextlib.ExitStack()
+        self._rolled_back: list[str] = []
+
+    def __enter__(self) -> Self:
+        with contextlib.ExitStack() as stack:
+            for connection in self._connections:
+                savepoint = _savepoint if connection.in_atomic_block else _manual_savepoint
+                stack.enter_context(_keep_open(connection))
+                stack.enter_context(savepoint(connection, self._rolled_back.append))
+            self._stack = stack.pop_all()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stack.close()
+
+    def release(self) -> None:
+        """End the savepoints early, and raise an error if any writes have been undone."""
+        self._stack.close()
+        for connection in self._connections:
+            if not can_commit(connection):
+                raise TransactionManagementError(
+                    f"the call has ended the transaction in database {connection.alias!r}, for"
+                    " example by closing the connection"
+                )
+        if self._rolled_back:
+            raise TransactionManagementError(
+                f"the call's writes to database {self._rolled_back[0]!r} were rolled back, because"
+                " it continued after an error that broke its transaction. To catch a database"
+                " error, put `with transaction.atomic():` inside the `try` block"
+            )
+
+    def is_intact(self) -> bool:
+        """Return whether the transactions can still commit, once the savepoints have ended.
+
+        A savepoint is no protection against a closed connection, or a deadlock on MySQL.
+        """
+        return all(map(can_commit, self._connections))
+
+
+def find_transactions() -> list[BaseDatabaseWrapper]:
+    """Return this thread's connections that have a transaction which can commit."""
+    return [
+        connection
+        for connection in connections.all(initialized_only=True)
+        if not connection.autocommit and can_commit(connection)
+    ]
+
+
+def can_commit(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether a connection is open, and no error has broken its transaction."""
+    if connection.needs_rollback or connection.connection is None:
+        return False
+    if connection.vendor != "postgresql":
+        return True
+    # Django doesn't notice an error in raw SQL, after which PostgreSQL turns COMMIT into ROLLBACK.
+    return bool(connection.connection.info.transaction_status != _POSTGRESQL_IN_ERROR)
+
+
+@contextlib.contextmanager
+def _savepoint(
+    connection: BaseDatabaseWrapper, on_rollback: Callable[[str], None]
+) -> Iterator[None]:
+    block: Any = transaction.atomic(connection.alias)
+    # In a TestCase, `atomic(durable=True)` and simulated commits must work as without this block.
+    block._from_testcase = getattr(connection.atomic_blocks[-1], "_from_testcase", False)
+    with _unlogged(connection):
+        block.__enter__()
+    try:
+        yield
+    finally:
+        if is_broken := not can_commit(connection):
+            connection.set_rollback(True)
+        # If the savepoint is gone, Django marks the whole transaction as broken.
+        with _unlogged(connection), contextlib.suppress(Error):
+            block.__exit__(None, None, None)
+        if is_broken or not can_commit(connection):
+            on_rollback(connection.alias)
+
+
+@contextlib.contextmanager
+def _manual_savepoint(
+    connection: BaseDatabaseWrapper, on_rollback: Callable[[str], None]
+) -> Iterator[None]:
+    """Like `_savepoint` with autocommit off, where the call may commit and so can't be atomic."""
+    hook_count = len(connection.run_on_commit)
+    # Django only creates and restores SQLite's savepoints inside an atomic block.
+    with _unlogged(connection), transaction.atomic(connection.alias, savepoint=False):
+        savepoint_id = connection.savepoint()
+    try:
+        yield
+    finally:
+        if not can_commit(connection):
+            on_rollback(connection.alias)
+            if connection.connection is not None:
+                _roll_back_manually(connection, savepoint_id, hook_count)
+
+
+def _roll_back_manually(
+    connection: BaseDatabaseWrapper, savepoint_id: Any, hook_count: int
+) -> None:
+    try:
+        with _unlogged(connection), transaction.atomic(connection.alias, savepoint=False):
+            connection.savepoint_rollback(savepoint_id)
+    except Error:  # The savepoint is gone, and it isn't known whether the call has committed.
+        connection.needs_rollback = True
+    else:
+        del connection.run_on_commit[hook_count:]
+
+
+@contextlib.contextmanager
+def _keep_open(connection: BaseDatabaseWrapper) -> Iterator[None]:
+    """Make `close_old_connections()`, which tasks often call, spare an open transaction."""
+    if is_automatic_close_disabled(connection):
+        yield
+        return
+    disable_automatic_close(connection)
+    try:
+        yield
+    finally:
+        restore_automatic_close(connection)
+
+
+@contextlib.contextmanager
+def _unlogged(connection: BaseDatabaseWrapper) -> Iterator[None]:
+    """Hide statements from `assertNumQueries()`, since production doesn't make them."""
+    queries_log = connection.queries_log
+    connection.queries_log = deque()
+    try:
+        yield
+    finally:
+        connection.queries_log = queries_log
