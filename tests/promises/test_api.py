@@ -23,6 +23,7 @@ from tests.promises.api import describe, find_breaks, select_documented
         "f5100a06",
         "24ed4299",
         "405f494b",
+        "fad6cfcc",
     ],
 )
 def test_api_is_backwards_compatible(release: str) -> None:

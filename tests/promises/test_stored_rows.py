@@ -2,8 +2,8 @@
 
 `store_rows.py` (commit ce9bbe3), `store_records.py` (commit 1a460bf0), `store_kept.py` and
 `store_recovery.py` (commit 10a58a04), `store_controls.py` (commit 6ef0ffe8), `store_tasks.py`
-(commit f01d80dd), `store_links.py` (commit f5100a06) and `store_types.py` (commit 405f494b)
-generated the data and describe each group.
+(commit f01d80dd), `store_links.py` (commit f5100a06), `store_types.py` (commit 405f494b) and
+`store_outcomes.py` (commit fad6cfcc) generated the data and describe each group.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ from groupqueue import (
 from groupqueue.actions.problems.reading import read_evidence
 from groupqueue.core import calls
 from groupqueue.core.identifiers import get_timestamp_ms
+from groupqueue.core.operations.audit_log import read_actions
 from groupqueue.core.operations.bulk_runner import run_job
 from groupqueue.exceptions import TaskCancelled
 from groupqueue.outbox import queries
@@ -52,8 +53,10 @@ from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker import known_tasks
 from support.servers import Server
+from tests.management.conftest import run_cli
 from tests.promises import catalogue, ledger
 from tests.promises.store_links import EVICTED_AGE_SECONDS
+from tests.promises.store_outcomes import Source
 from tests.promises.store_recovery import HISTORY, TIMEOUT_ERROR
 from tests.promises.store_types import DEDUP_WINDOW_DAYS
 from tests.promises.stored import restore
@@ -113,6 +116,10 @@ from_f5100a06 = pytest.mark.parametrize(
 FILE_405F494B = Path(__file__).with_name("release-405f494b.json")
 from_405f494b = pytest.mark.parametrize(
     ("migration", "file"), [pytest.param("0006_listing_function", FILE_405F494B, id="405f494b")]
+)
+FILE_FAD6CFCC = Path(__file__).with_name("release-fad6cfcc.json")
+from_fad6cfcc = pytest.mark.parametrize(
+    ("migration", "file"), [pytest.param("0006_listing_function", FILE_FAD6CFCC, id="fad6cfcc")]
 )
 
 Handled = dict[str, list[Any]]
@@ -191,6 +198,9 @@ def load_row(row: dict[str, Any], shift_ms: int) -> dict[str, Any]:
         binary = ["envelope", "group_name", *(["dead"] if row["dead"] else [])]
     if "name_key" in row:  # A mirrored control.
         binary = ["name"]
+        if row["name"].startswith("T"):  # The mirror token, followed by the time of the mirroring.
+            token, mirrored_ms, *rest = json.loads(row["value"])
+            row = row | {"value": json.dumps([token, mirrored_ms + shift_ms, *rest])}
     return (
         {name: value for name, value in row.items() if name != "id"}
         | {name: row[name] + shift for name, shift in shifts.items() if name in row}
@@ -757,3 +767,95 @@ def test_pickled_result_of_405f494b_can_be_loaded() -> None:
     assert (result.id, result.task.func) == (stored["tasks"]["typed"], ledger.book.func)
     with pytest.raises(InvalidTask, match="pass it again"):
         result.task.enqueue()
+
+
+@from_fad6cfcc
+@pytest.mark.usefixtures("migrated")
+def test_declined_call_keeps_its_outcome_and_message(ids: dict[str, str]) -> None:
+    queue = get_queue("workers")
+
+    [error] = shop.reserve.get_result(ids["declined"]).errors
+
+    assert (error.exception_class, error.message) == (LookupError, "Sold out.")
+    document = run_cli("message", ids["declined"], "--queue=workers", "--json").document
+    assert (document["state"], document["attempts"][0]["outcome"]) == ("declined", "declined")
+    assert queue.history("order:1").entries[-1].outcome == "declined"
+    assert queue.snapshot().counters["declined"] == 1
+
+
+@from_fad6cfcc
+@pytest.mark.usefixtures("migrated")
+def test_calls_that_were_asked_to_stop_do_not_run_again(ids: dict[str, str]) -> None:
+    assert run_until_empty("workers").processed == 0
+
+    for state in ("cancelled", "stopped", "interrupted"):
+        assert shop.charge.get_result(ids[state]).errors[-1].exception_class is TaskCancelled
+    assert shop.charge.get_result(ids["succeeded"]).return_value == "paid"
+    assert get_queue("workers").check_integrity().faults == ()
+
+
+@from_fad6cfcc
+@pytest.mark.usefixtures("shift_ms")
+def test_audit_log_is_found_by_message(ids: dict[str, str]) -> None:
+    def read(name: str, state: str) -> Any:
+        queue = get_queue(name)
+        return queue.run(read_actions(queue.prefix, ids[state], 10, is_message=True))
+
+    [cancellation] = read("workers", "cancelled")
+    [edit] = read("jobs", "edited")
+
+    assert (cancellation.action, cancellation.user) == ("cancel", "ada")
+    assert (edit.action, edit.target) == ("edit", "order:5")
+
+
+@from_fad6cfcc
+def test_edited_head_keeps_the_time_of_its_first_failure(shift_ms: int) -> None:
+    transport = get_transport("jobs")
+    [lease] = transport.fetch("new-worker", [], 1, visibility=3600).leases
+
+    transport.settle(Settlement.halt(lease, "max_attempts", "no"))
+
+    [kind] = get_queue("jobs").errors().kinds
+    stored_ms = json.loads(FILE_FAD6CFCC.read_text())["stored_ms"] + shift_ms
+    assert kind.first_at.timestamp() == pytest.approx(stored_ms / 1000, abs=5)
+
+
+@from_fad6cfcc
+@pytest.mark.usefixtures("shift_ms")
+def test_jobs_select_dead_letters_by_origin_and_kind() -> None:
+    queue = get_queue("jobs")
+
+    for job in queue.jobs():
+        queue.run(run_job(queue.shards, JSONCodec(), job.id, "new-worker"))
+
+    errors = {letter.error.partition(":")[0] for letter in queue.dead_letters().letters}
+    assert errors == {"TypeError", "no customer 17"}
+
+
+@from_fad6cfcc
+@pytest.mark.usefixtures("shift_ms")
+def test_old_and_new_calls_with_an_enum_share_their_groups() -> None:
+    shop.charge.using(queue_name="tasks").enqueue(Source.SHOP)
+    catalogue.reindex.using(queue_name="tasks").enqueue({Source.SHOP: 1})
+    assert get_queue("tasks").peek("order:shop").depth == 2
+
+    run_until_empty("tasks")
+
+    assert shop.calls.count(("reindex", {"shop": 1})) == 1
+
+
+@from_fad6cfcc
+@pytest.mark.usefixtures("migrated")
+def test_removed_controls_are_not_restored(default_client: redis.Redis) -> None:
+    queue = get_queue()
+    # As after a failover to a replica that had received neither the pauses nor the mirror token.
+    default_client.delete(f"{queue.prefix}:meta", f"{queue.prefix}:paused")
+    call_command("group_queues", "kept-rows", "adopt", "--yes", stdout=io.StringIO())
+
+    TableRelay("default", "default", "relay", get_transport()).poll(leader_only=False)
+
+    assert [queue.resume(name) for name in ("paused", "resumed")] == [True, False]
+    assert [queue.resume_topic(f"promises.{name}") for name in ("paused", "resumed")] == [
+        True,
+        False,
+    ]
