@@ -17,7 +17,7 @@ from groupqueue.core.inspection.message_status import (
     scan_dead_letters,
 )
 from groupqueue.core.periodic_schedules import ScheduleStatus
-from groupqueue.core.task_errors import is_declined
+from groupqueue.core.task_errors import is_cancelled, is_declined
 from groupqueue.queues import Queue
 
 RunState = Literal[
@@ -75,7 +75,7 @@ def _read_run_state(
         return _BY_MESSAGE_STATE[status.state]
     # The message has left its group. If it was a task, its result may still be stored.
     record = yield calls.tasks.result(prefix, message_id)
-    if record and record.cancelled_ms:
+    if record and is_cancelled(record, codec):
         return "cancelled"
     if record and is_declined(record, codec):
         return "declined"

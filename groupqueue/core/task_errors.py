@@ -18,7 +18,7 @@ from groupqueue.core.codec import Codec
 from groupqueue.core.exception_chains import get_message
 from groupqueue.core.task_results import TaskEvent, TaskRecord
 from groupqueue.core.text_formatting import format_traceback
-from groupqueue.exceptions import GroupQueueError, Reject
+from groupqueue.exceptions import GroupQueueError, Reject, TaskCancelled
 
 # Longer tracebacks are truncated at the start, because the end shows where the error was raised.
 MAX_TRACEBACK_LENGTH = 10_000
@@ -31,6 +31,7 @@ MIN_SHORTENED_CHARACTERS = 300
 _DIGEST_HEADER = "digest"
 _MESSAGE_HEADER = "message"
 _EXPECTED_HEADER = "expected"
+_CANCELLED_HEADER = "cancelled"
 
 
 class StoredError(NamedTuple):
@@ -44,6 +45,8 @@ class StoredError(NamedTuple):
     """Empty if an earlier release stored the error."""
     is_expected: bool = False
     """Whether the task was declined with this error."""
+    is_cancelled: bool = False
+    """Whether the task has ended as cancelled with this error."""
 
 
 class AlreadyDeclined(GroupQueueError):
@@ -82,6 +85,7 @@ def encode_error(error: StoredError, topic: str, codec: Codec) -> bytes:
         _DIGEST_HEADER: error.digest,
         _MESSAGE_HEADER: error.message,
         _EXPECTED_HEADER: "1" if error.is_expected else "",
+        _CANCELLED_HEADER: "1" if error.is_cancelled else "",
     }
     return codec.encode(topic, fields, {name: text for name, text in headers.items() if text})
 
@@ -96,6 +100,7 @@ def decode_error(detail: bytes, codec: Codec) -> StoredError:
             str(headers.get(_DIGEST_HEADER, "")),
             str(headers.get(_MESSAGE_HEADER, "")),
             _EXPECTED_HEADER in headers,
+            _CANCELLED_HEADER in headers,
         )
     except Exception:  # A custom codec can raise anything, for example after a change of keys.
         text = "the stored error cannot be decoded"
@@ -114,6 +119,15 @@ def is_declined(record: TaskRecord, codec: Codec) -> bool:
     if record.state != "FAILED" or not record.is_missing:
         return False
     return any(error.is_expected for _, error in _decode_errors(record.entries[-1:], codec))
+
+
+def is_cancelled(record: TaskRecord, codec: Codec) -> bool:
+    """Return whether a task was cancelled, or has raised TaskCancelled without being asked to."""
+    if record.cancelled_ms:
+        return True
+    if record.state != "FAILED" or not record.is_missing:
+        return False
+    return any(error.is_cancelled for _, error in _decode_errors(record.entries[-1:], codec))
 
 
 def shorten_errors(entries: Sequence[TaskEvent], topic: str, codec: Codec) -> list[TaskEvent]:
@@ -142,10 +156,17 @@ def _decode_errors(
     entries: Sequence[TaskEvent], codec: Codec
 ) -> list[tuple[TaskEvent, StoredError]]:
     return [
-        (entry, decode_error(entry.detail, codec))
+        (entry, _decode_entry(entry, codec))
         for entry in entries
         if entry.state in ("READY", "FAILED") and entry.detail
     ]
+
+
+def _decode_entry(entry: TaskEvent, codec: Codec) -> StoredError:
+    error = decode_error(entry.detail, codec)
+    if entry.state == "FAILED" and error.exception_class_path == get_class_path(TaskCancelled):
+        return error._replace(is_cancelled=True)  # Earlier releases didn't store the header.
+    return error
 
 
 def _restore(error: StoredError, whole: StoredError | None) -> StoredError:

@@ -5,6 +5,9 @@ What is found becomes a `Cancellation`, the request for `cancel_message.lua`. Th
 the outcome even if the message hasn't reached Redis yet, because a sender may be sending it. The
 message's other copies are deleted only after the script has cancelled it.
 
+SQLite allows only one writer, and a running task may hold the lock until it is asked to stop.
+There, that request therefore goes to Redis first, and is saved in the database afterwards.
+
 A task is *merged* if it has superseded other calls through `coalesce`. Cancelling that task would
 cancel their work too, so only an operator may do it.
 """
@@ -27,7 +30,7 @@ from groupqueue.core.operations import cancellation
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.outbox import own_connections
 from groupqueue.outbox.backlog import find_unfinished, get_outbox_databases
-from groupqueue.outbox.listing import translate_errors
+from groupqueue.outbox.listing import OutboxUnavailable, translate_errors
 from groupqueue.publishing import transactions
 from groupqueue.queues import Queue
 from groupqueue.queues.unsent_messages import try_to_send
@@ -62,6 +65,15 @@ class _Row(NamedTuple):
     is_rejected: bool = False
 
 
+class _Target(NamedTuple):
+    """A message to cancel, and its copies outside Redis."""
+
+    request: Cancellation
+    row: _Row | None
+    is_unsent: bool
+    """Whether the caller has published it in a transaction that is still open."""
+
+
 def cancel_message(
     queue: Queue, message_id: str, group: str = "", *, is_task: bool, is_purge: bool = False
 ) -> CancelStatus:
@@ -79,8 +91,36 @@ def cancel_message(
     """
     if not (message_id.isascii() and message_id.isalnum()):
         return CancelStatus.GONE
-    # Look in the order in which a message moves, so that it can't be missed. An unsent message is
-    # one that the caller has published in a transaction that is still open.
+    databases = get_outbox_databases(queue.name)
+    asks_first = not is_purge and any(connections[using].vendor == "sqlite" for using in databases)
+    try:
+        target = _find_target(queue, message_id, group, is_task=is_task)
+    except OutboxUnavailable:
+        if asks_first:  # Except in WAL mode, a large transaction blocks readers too.
+            request = _build_stored_request(queue, message_id, group, assume_task=is_task)
+            if status := _ask_to_stop(queue, request._replace(keeps_merged=is_task)):
+                return status
+        raise
+    if target is None:
+        return CancelStatus.GONE
+
+    request = target.request._replace(
+        may_stop=not is_purge,
+        body=b"" if is_purge else target.request.body,
+        # With this flag, the script replies MERGED instead of cancelling a merged task.
+        keeps_merged=is_task,
+        # No worker has seen an unsent call, so it can't have superseded others.
+        may_be_merged=target.request.may_be_merged and not target.is_unsent,
+    )
+    needs_write_lock = asks_first and conf.get_config(queue.name).durable
+    if needs_write_lock and (status := _ask_to_stop(queue, request)):
+        return status
+    return _cancel(queue, target._replace(request=request))
+
+
+def _find_target(queue: Queue, message_id: str, group: str, *, is_task: bool) -> _Target | None:
+    """Find a message, or return None if it is unknown or the caller may not cancel it."""
+    # Look in the order in which a message moves, so that it can't be missed.
     unsent = transactions.find_unsent(queue.name, message_id)
     find_row = partial(_find_row, queue.name, message_id)
     databases = get_outbox_databases(queue.name)
@@ -93,19 +133,16 @@ def cancel_message(
     else:
         request = _build_stored_request(queue, message_id, group, assume_task=is_task)
     if not request.group:  # The script can only search one group.
-        return CancelStatus.GONE
-
+        return None
     if is_task and not _may_project_cancel(queue.name, request):
-        return CancelStatus.GONE
-    request = request._replace(
-        may_stop=not is_purge,
-        body=b"" if is_purge else request.body,
-        # With this flag, the script replies MERGED instead of cancelling a merged task.
-        keeps_merged=is_task,
-        # No worker has seen an unsent call, so it can't have superseded others.
-        may_be_merged=request.may_be_merged and not unsent,
-    )
+        return None
+    return _Target(request, row, is_unsent=unsent is not None)
 
+
+def _cancel(queue: Queue, target: _Target) -> CancelStatus:
+    """Run the script, and delete the message's other copies if it was cancelled."""
+    request, row, is_unsent = target
+    message_id = request.id
     # The script can't tell an unsent call from a merged, lost one, so try to send it first.
     is_absent = False
     if request.keeps_merged and request.may_be_merged and row and row.outbox_key is not None:
@@ -123,8 +160,29 @@ def cancel_message(
     if status.is_cancelled:
         transactions.discard_unsent(queue.name, message_id)
         if row:
-            _delete_row(row, is_uncommitted=unsent is not None)
+            _delete_row(row, is_uncommitted=is_unsent)
     return status
+
+
+def _ask_to_stop(queue: Queue, request: Cancellation) -> CancelStatus | None:
+    """Ask a task to stop, and then try to save that. Return None if it isn't leased."""
+    if not request.group or not _targets_task(request):
+        return None
+    ask = partial(cancellation.ask_to_stop, request=request)
+    status = CancelStatus(queue.run(queue.shards.run_for_group(request.group, ask)))
+    if status is CancelStatus.MERGED:
+        return status
+    if status is not CancelStatus.LEASED:
+        return None
+
+    # As an operator's action, the same call also deletes the task's row.
+    save = partial(cancellation.cancel, request=request._replace(asks_only=True))
+    try:
+        reply, _cursor = queue.run(queue.shards.run_for_group(request.group, save))
+    except ServerUnavailable:  # The task may still hold the lock. The relay deletes the row later.
+        return CancelStatus.ASKED
+    has_lost_request = CancelStatus(reply) in (CancelStatus.GONE, CancelStatus.MERGED)
+    return None if has_lost_request else CancelStatus.ASKED
 
 
 def _targets_task(request: Cancellation) -> bool:

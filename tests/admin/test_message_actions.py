@@ -70,6 +70,8 @@ def test_hung_task_is_cancelled_and_released(
     page = show(viewer, task_id)
     assert "The task was cancelled." in page.html
     assert "may have taken effect" in page.html
+    [attempt] = page.tables["attempts"]
+    assert (attempt["Worker"].text, attempt["Outcome"].text) == ("worker", "cancelled")
     assert get_log(viewer, task_id) == [("cancel", "admin"), ("release", "admin")]
 
 

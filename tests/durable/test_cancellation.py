@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+import contextlib
+import sqlite3
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 from django.db import connection, transaction
 
 from groupqueue import BulkJob, HaltFilter, JSONCodec, get_queue
+from groupqueue.core import calls
+from groupqueue.core.operations import cancellation
 from groupqueue.core.operations.bulk_runner import run_job
-from groupqueue.exceptions import GroupQueueError
+from groupqueue.exceptions import GroupQueueError, TaskCancelled
 from groupqueue.outbox.senders.commit import CommitSender
-from groupqueue.tasks import cancel, raise_if_cancelled
+from groupqueue.tasks import cancel, progress, raise_if_cancelled
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
+from support.servers import wait_until
 from tests.durable.conftest import (
     ALL_DATABASES,
     ALL_SERVERS,
@@ -24,8 +32,10 @@ from tests.durable.conftest import (
     unavailable,
 )
 from tests.durable.test_task_results import _task_handlers  # noqa: F401
+from tests.management.conftest import run_cli
 from tests.shards.conftest import group_in_shard, reshard
 from tests.tasks import shop
+from tests.tasks.conftest import Define, define  # noqa: F401
 
 
 def enqueue_three() -> list[Any]:
@@ -37,6 +47,23 @@ def assert_only_others_run(index: int = 1) -> None:
     run_until_empty()
     assert shop.calls == [(17, cents) for cents in range(3) if cents != index]
     assert count_rows() == (0, 0)
+
+
+@contextlib.contextmanager
+def sqlite_locked(mode: str = "IMMEDIATE") -> Iterator[None]:
+    """Hold the lock, as a running `once` task does, and don't let this thread wait for it."""
+    with connection.cursor() as cursor:
+        cursor.execute("PRAGMA journal_mode = DELETE")
+        cursor.execute("PRAGMA busy_timeout = 0")
+    with contextlib.closing(sqlite3.connect(connection.settings_dict["NAME"])) as other:
+        other.execute(f"BEGIN {mode}")
+        yield
+
+
+def is_asked_to_stop(lease: Any) -> bool:
+    transport = get_transport()
+    report = calls.tasks.report_task(transport.prefix, lease, 0, b"", retention_ms=0)
+    return transport.perform(report)
 
 
 @ALL_DATABASES
@@ -181,3 +208,92 @@ def test_messages_that_a_job_cancels_are_not_restored(snapshots: Snapshots) -> N
 
     snapshots.flush()
     assert (relay(), count_rows()) == (0, (0, 0))
+
+
+# SQLite's write lock
+
+
+@pytest.mark.parametrize("mode", ["IMMEDIATE", "EXCLUSIVE"])
+@pytest.mark.parametrize("is_operator", [False, True])
+def test_running_task_is_asked_to_stop_while_it_holds_the_lock(
+    snapshots: Snapshots, mode: str, *, is_operator: bool
+) -> None:
+    results = enqueue_three()
+    lease = get_transport().claim("worker", 3600)
+
+    with sqlite_locked(mode):
+        for _ in range(2):
+            if is_operator:
+                assert run_cli("cancel", results[0].id, "--yes").code == 0
+            else:
+                assert not cancel(results[0].id)
+
+    assert is_asked_to_stop(lease)
+    relay()  # This saves the request.
+    snapshots.flush()
+    assert_only_others_run(0)
+
+
+@pytest.mark.parametrize("mode", ["IMMEDIATE", "EXCLUSIVE"])
+def test_waiting_task_is_not_cancelled_without_the_lock(mode: str) -> None:
+    results = enqueue_three()
+    get_transport().claim("worker", 3600)
+
+    with sqlite_locked(mode), pytest.raises(GroupQueueError):
+        cancel(results[1])
+
+    assert get_queue().peek("order:17").depth == 3
+
+
+def test_once_task_stops_and_its_cancellation_is_saved_before_cancel_returns(
+    snapshots: Snapshots,
+    monkeypatch: pytest.MonkeyPatch,
+    define: Define,  # noqa: F811
+) -> None:
+    def wait_for_request() -> bool:
+        has_started.set()
+        raise_if_cancelled()
+        return False
+
+    def work() -> None:
+        with contextlib.closing(connection):
+            run_until_empty()
+
+    has_started = threading.Event()
+    monkeypatch.setattr(progress, "CHECK_SECONDS", 0)
+    source = "@task(once=True)\ndef job(): wait_until(condition, 'the request')"
+    result = define(source, wait_until=wait_until, condition=wait_for_request).job.enqueue()
+    with connection.cursor() as cursor:
+        cursor.execute("PRAGMA busy_timeout = 60000")
+
+    with ThreadPoolExecutor(1) as pool:
+        worker = pool.submit(work)
+        assert has_started.wait(60)
+        assert not cancel(result)
+        assert count_rows() == (0, 0)
+        worker.result()
+
+    result.refresh()
+    assert (result.errors[-1].exception_class, result.attempts) == (TaskCancelled, 1)
+    snapshots.flush()
+    assert relay() == 0
+    assert run_until_empty().processed == 0
+
+
+def test_loss_between_the_request_and_saving_it_does_not_revive_the_task(
+    snapshots: Snapshots, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def ask_and_lose(prefix: str, request: Any) -> Any:
+        status = yield from ask_to_stop(prefix, request)
+        snapshots.flush()
+        return status
+
+    results = enqueue_three()
+    relay()
+    get_transport().claim("worker", 3600)
+    ask_to_stop = cancellation.ask_to_stop
+    monkeypatch.setattr(cancellation, "ask_to_stop", ask_and_lose)
+
+    cancel(results[0])
+
+    assert_only_others_run(0)

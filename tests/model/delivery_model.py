@@ -235,12 +235,13 @@ class DeliveryModel(State):
 
     def _settle_cancelled(self, group: Group, settlement: Settlement) -> None:
         task_id = group.messages[settlement.done].id
-        if settlement.is_cancel and task_id in self.cancelled_tasks:
+        has_stopped = settlement.is_cancel and not self.has_succeeded.get(task_id)
+        if has_stopped and task_id in self.cancelled_tasks:
             self.prevented_tasks.add(task_id)
         self._count_settlement(settlement)
         if settlement.outcome in COUNTERS:  # A dead letter is only counted when it is stored.
             self.counts[COUNTERS[settlement.outcome]] -= 1
-        self.counts["cancelled"] += 1
+        self._count_cancelled(task_id)
         # The cancelled message is gone, so it needs no isolation.
         self._update_isolation(group.key, settlement, isolates=False)
         self._remove_messages(group, settlement.done + 1)
@@ -413,9 +414,12 @@ class DeliveryModel(State):
         """Remove a group's head if it was cancelled during a lease, and return whether it was."""
         if group.head.id not in self.cancelled_tasks:
             return False
+        self._count_cancelled(group.head.id)
         self._remove_messages(group, 1)
-        self.counts["cancelled"] += 1
         return True
+
+    def _count_cancelled(self, task_id: str) -> None:
+        self.counts["acked" if self.has_succeeded.get(task_id) else "cancelled"] += 1
 
     def _remove_from_failure(self, name: str, ids: Sequence[str]) -> None:
         failure = self.failed_groups.get(name)

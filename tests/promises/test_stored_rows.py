@@ -791,6 +791,9 @@ def test_calls_that_were_asked_to_stop_do_not_run_again(ids: dict[str, str]) -> 
     for state in ("cancelled", "stopped", "interrupted"):
         assert shop.charge.get_result(ids[state]).errors[-1].exception_class is TaskCancelled
     assert shop.charge.get_result(ids["succeeded"]).return_value == "paid"
+    assert get_queue("workers").history("order:4").entries[0].outcome == "handled"
+    stopped = run_cli("message", ids["stopped"], "--queue=workers", "--json").document
+    assert [attempt["outcome"] for attempt in stopped["attempts"]] == ["cancelled"]
     assert get_queue("workers").check_integrity().faults == ()
 
 

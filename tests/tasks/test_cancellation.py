@@ -354,7 +354,7 @@ def test_claimed_task_is_never_claimed_again(ending: str) -> None:
     else:
         transport.recover("worker", 0, is_dead=True)
     assert run_until_empty().processed == 0
-    assert_cancelled(result)
+    assert_cancelled(result, attempts=1)
 
 
 @pytest.mark.django_db(transaction=True)

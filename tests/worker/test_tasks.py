@@ -79,6 +79,7 @@ def test_cancelled_task_that_times_out_is_cancelled(harness: WorkerHarness, name
     [entry] = wait_until(lambda: queue.history(result.id).entries, "the end of the task")
     result.refresh()
     assert (entry.outcome, result.errors[-1].exception_class) == ("cancelled", TaskCancelled)
+    assert (result.attempts, result.started_at is not None) == (1, True)
     assert not queue.snapshot().counters.get("expired")
 
 

@@ -21,6 +21,7 @@ State = Literal[
     "waiting", "running", "retrying", "halted", "scheduled", "dead", "outbox", "rejected", "kept",
     "handled", "declined", "superseded", "expired", "cancelled", "duplicate", "unknown",
 ]  # fmt: skip
+AttemptOutcome = Literal["", "succeeded", "declined", "cancelled", "failed"]
 
 _CANCELLABLE = ("waiting", "retrying", "halted", "scheduled", "outbox", "rejected", "kept")
 _UNQUEUED_ACTIONS = {
@@ -54,12 +55,12 @@ class AttemptCounts(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TaskAttempt:
-    """One run of a task. The outcome is empty while it runs, and if its worker died."""
+    """One run of a task. The outcome is empty while it runs, and if it was lost with its worker."""
 
     started_at: datetime.datetime | None = None
     ended_at: datetime.datetime | None = None
     worker: str = ""
-    outcome: Literal["", "succeeded", "declined", "failed"] = ""
+    outcome: AttemptOutcome = ""
     exception: str = ""
     error: str = ""
     """The exception's class and message, such as "SoldOut: no seats are left"."""

@@ -27,7 +27,12 @@ from django.db import Error as DatabaseError
 from django.utils.translation import gettext as _
 
 from groupqueue import conf
-from groupqueue.actions.message_details.base import MessageDetails, State, TaskAttempt
+from groupqueue.actions.message_details.base import (
+    AttemptOutcome,
+    MessageDetails,
+    State,
+    TaskAttempt,
+)
 from groupqueue.actions.outbox_rows import read_contents
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
@@ -49,7 +54,7 @@ from groupqueue.core.message_history import History
 from groupqueue.core.message_validation import validate_group
 from groupqueue.core.messages import SUBGROUP_SEPARATOR, from_epoch_ms
 from groupqueue.core.operations.dead_letter_reader import read_newest
-from groupqueue.core.task_errors import StoredError, is_declined, read_errors
+from groupqueue.core.task_errors import StoredError, is_cancelled, is_declined, read_errors
 from groupqueue.core.task_results import Progress, TaskRecord
 from groupqueue.exceptions import GroupQueueError, InvalidArgument, ServerUnavailable
 from groupqueue.outbox.backlog import find_row, find_unfinished
@@ -379,7 +384,7 @@ class _Lookup:
         details.is_interrupted = record.is_interrupted
         if record.asked_to_stop_ms:
             details.asked_to_stop_at = from_epoch_ms(record.asked_to_stop_ms)
-        if record.cancelled_ms:
+        if is_cancelled(record, self._config.codec):
             details.state = "cancelled"
         elif details.state == "unknown" and is_declined(record, self._config.codec):
             details.state = "declined"
@@ -437,9 +442,18 @@ def _decode_attempts(record: TaskRecord, codec: Codec) -> tuple[TaskAttempt, ...
             attempts[-1] = replace(
                 attempts[-1],
                 ended_at=at,
-                outcome="declined" if error.is_expected else "failed",
+                outcome=_get_error_outcome(error),
                 exception=error.exception_class_path,
                 error=f"{class_name}: {error.message}" if error.message else class_name,
                 traceback=error.traceback,
             )
+    was_cut_short = record.is_interrupted and record.state == "FAILED"
+    if was_cut_short and attempts and not attempts[-1].outcome:
+        attempts[-1] = replace(attempts[-1], outcome="cancelled")
     return tuple(attempts)
+
+
+def _get_error_outcome(error: StoredError) -> AttemptOutcome:
+    if error.is_cancelled:
+        return "cancelled"
+    return "declined" if error.is_expected else "failed"

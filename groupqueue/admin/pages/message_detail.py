@@ -260,6 +260,7 @@ def _attempt_row(
     outcomes = {
         "succeeded": _("succeeded"),
         "declined": _("declined"),
+        "cancelled": _("cancelled"),
         "failed": _("failed"),
         "": _("running") if is_current else _("not recorded"),
     }

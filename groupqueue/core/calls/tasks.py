@@ -45,6 +45,7 @@ class Cancellation(NamedTuple):
     keeps_merged: bool = False
     may_be_merged: bool = False
     dedup_ms: int = 0
+    asks_only: bool = False
 
 
 def record_task(
@@ -118,6 +119,7 @@ def cancel_message(
         int(request.keeps_merged),
         int(request.may_be_merged),
         request.dedup_ms,
+        int(request.asks_only),
     )
     return ScriptCall(
         "cancel_message",

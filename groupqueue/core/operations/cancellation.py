@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable
 from typing import Any
 
@@ -27,6 +28,13 @@ def cancel(prefix: str, request: Cancellation, cursor: str = "") -> Flow[tuple[s
     while status == "more":
         status, cursor = yield calls.tasks.cancel_message(prefix, request, cursor)
     return status, cursor
+
+
+def ask_to_stop(prefix: str, request: Cancellation) -> Flow[str]:
+    """Ask a task to stop if it is leased, without the database. Return the script's status."""
+    call = calls.tasks.cancel_message(prefix, request._replace(asks_only=True))
+    status, _cursor = yield dataclasses.replace(call, action=None)
+    return str(status)
 
 
 def find_messages(

@@ -44,10 +44,8 @@ if not head or string.sub(head, 1, ID_LENGTH) ~= id then return { "moved" } end
 
 local tier = get_tier(shard, group)
 if is_cancelled(head) then
-  record_cancelled(shard, group, head, "ended")
+  record_cancelled(shard, group, head, { state = "ended" })
   redis.call("LPOP", prefix .. ":q:" .. group)
-  record_removed(shard, group, { head }, "cancelled")
-  increment_stat(shard, "cancelled", 1)
 else
   local last_error = shard.size.errors > 0 and redis.call("HGET", prefix .. ":errors", group)
   local ok, error_text = dead_letter(shard, group, tier, "skipped", last_error or "")

@@ -166,11 +166,11 @@ end
 --@include trim_history
 --@include save_history
 
--- Remove the entry with the outcome "dead", which is the last of a settlement's entries.
-local function remove_dead_entry(entries)
+-- Remove the entry with an outcome other than "handled", which is the last of a settlement's entries.
+local function remove_entry(entries, outcome)
   local any_group = "[^" .. HISTORY_SEPARATOR .. "]*"
   local any_id = "%x*"
-  local pattern = HISTORY_ENTRY_START .. table.concat({ any_group, any_id, "dead", ".*" }, HISTORY_SEPARATOR)
+  local pattern = HISTORY_ENTRY_START .. table.concat({ any_group, any_id, outcome, ".*" }, HISTORY_SEPARATOR)
   local remaining = string.gsub(entries, pattern, "")
   return remaining
 end
@@ -193,7 +193,9 @@ local function record_settled(shard, settlements, argument, worker)
       local entries = string.sub(argument, part_start, part_end - 1)
       -- The worker may have expected another outcome. The group halts if the stream rejects a dead letter, and
       -- settle_cancelled records a cancelled task itself.
-      if settlement.outcome == "halt" or settlement.is_recorded then entries = remove_dead_entry(entries) end
+      if settlement.outcome == "halt" or settlement.is_recorded then
+        entries = remove_entry(entries, settlement.release_kind == "cancel" and "cancelled" or "dead")
+      end
       page_parts[#page_parts + 1] = entries
       page_size = page_size + removed
     end

@@ -4,8 +4,8 @@
 -- ARGV[1] count   integer  number of messages, 1..200
 -- then per message: group, id
 -- Reply {{status, last error}, …}
---   status  waiting | trying | retried | halted, the outcome in the message's receipt, gone (not in its group),
---           or unknown (not in the part of its group that was read)
+--   status  waiting | trying | retried | halted, the outcome in the message's receipt or of a cancelled head, gone
+--           (not in its group), or unknown (not in the part of its group that was read)
 --   The reply may be truncated; the caller requests the remaining messages again.
 -- Invariants: read-only. The first 1,000 messages of each group are searched. A call stops after 2,000
 -- messages or 4 MB.
@@ -17,6 +17,8 @@
 --@include get_batch_size
 --@include get_failure_count
 --@include is_halted_group
+--@include is_cancelled
+--@include get_cancelled_outcome
 local shard = open_shard(KEYS[1], { "failures", "errors", "paused", "scheduled:data" })
 local prefix = shard.prefix
 reset_read_budget(shard)
@@ -32,11 +34,15 @@ local function get_missing_status(group, id, is_complete)
 end
 
 -- Return the status of the message at a position in its group, where 1 is the head.
-local function get_queued_status(group, position)
+local function get_queued_status(group, id, position)
   local is_leased = redis.call("EXISTS", prefix .. ":lock:" .. group) == 1
   if is_leased and position <= get_batch_size(shard, group) then return "trying" end
   if position > 1 then return "waiting" end
   if is_halted_group(shard, group) then return "halted" end
+  if is_cancelled(redis.call("LINDEX", prefix .. ":q:" .. group, "0")) then -- The next claim only removes it.
+    local outcome = get_cancelled_outcome(shard, id)
+    return outcome
+  end
   if get_failure_count(shard, group) ~= "0" then return "retried" end
   return "waiting"
 end
@@ -48,7 +54,7 @@ local function describe_message(group, id)
   if not position then return { get_missing_status(name, id, is_complete), "" } end
   local last_error = ""
   if position == 1 then last_error = redis.call("HGET", prefix .. ":errors", name) or "" end -- Only a head has one.
-  return { get_queued_status(name, position), last_error }
+  return { get_queued_status(name, id, position), last_error }
 end
 
 local statuses = {}

@@ -98,6 +98,26 @@ local function format_start_entry(shard, token, holder, at_ms)
   return token .. " RUNNING " .. format_int(at_ms) .. " " .. (holder or "unknown")
 end
 
+--@define has_task_succeeded
+-- Return whether the last entry of a task's record is a success.
+--@include try_read
+local function has_task_succeeded(shard, id)
+  local last_entry = try_read("LINDEX", shard.prefix .. ":result:" .. id, "-1") or ""
+  return string.find(last_entry, "^%d+ SUCCESSFUL ") ~= nil
+end
+
+--@define lacks_start_entry
+-- Return whether a leased head's `record` lacks the start of the attempt. To save a round trip, workers record a first
+-- delivery only when it ends.
+--@include try_read
+local function lacks_start_entry(shard, group, record, token)
+  local deliveries = try_read("HGET", shard.prefix .. ":attempts", group) or "1"
+  if deliveries ~= "1" then return false end
+  if not record[TASK_RECORD_FIRST_ENTRY] then return true end
+  local latest_token, latest_status = string.match(record[#record], "^(%d+) (%a*)")
+  return latest_token ~= token and latest_status ~= "SUCCESSFUL"
+end
+
 --@define write_task_record
 -- Apply a status change to `result:<id>` and to `record`, its current contents. Return true, and change nothing, if the
 -- change is stale because a later lease has written. `change` has these fields:
@@ -109,6 +129,7 @@ end
 --                    attempt that crashed, or "" for none
 --   holder           optional: the lease's worker
 --   started_ms       optional: the time for a missing "start"
+--   at_ms            optional: the time for the new entry
 --@include format_int
 --@include format_start_entry
 
@@ -120,9 +141,10 @@ local function add_task_entries(shard, record, change, latest_token)
   elseif change.missing == "crash" and not record[TASK_RECORD_FIRST_ENTRY] then
     record[#record + 1] = "0 RUNNING " .. now_ms .. " unknown" -- Neither the token nor the worker is known.
   end
+  local at_ms = change.at_ms and format_int(change.at_ms) or now_ms
   local detail = change.detail
   if detail == "" then detail = change.holder or "" end
-  record[#record + 1] = change.token .. " " .. change.status .. " " .. now_ms .. " " .. detail
+  record[#record + 1] = change.token .. " " .. change.status .. " " .. at_ms .. " " .. detail
 end
 
 local function write_task_record(shard, record, change)

@@ -14,12 +14,15 @@
 -- ARGV[10] keeps_merged 0 | 1    1 to leave a task that has superseded other calls
 -- ARGV[11] may_be_merged 0 | 1   1 for a task that coalesces, which is then also left if the shard can't tell
 -- ARGV[12] dedup_ms     integer  the longest that a task's dedup key can last
+-- ARGV[13] asks_only    0 | 1    1 to change nothing unless the task is leased. "removed" then stands for any earlier
+--                                cancellation
 -- Reply {"ok" | "removed" (a task, by an earlier call) | "leased" | "merged" | "gone" | "more", cursor}
 --   cursor  "<number of leading messages left to search> <version>"; the search restarts if the version has changed
 -- Invariants: see "Cancellation" in README.md. Retries are idempotent. The group is searched backwards, about 2,000
 -- messages or 4 MB per call, so that removing other messages skips nothing.
 --@include open_shard
 --@include read
+--@include try_read
 --@include format_int
 --@include increment
 --@include increment_stat
@@ -42,6 +45,10 @@
 --@include record_removed
 --@include unpack_kept
 --@include create_task_record
+--@include read_task_record
+--@include write_task_record
+--@include has_task_succeeded
+--@include lacks_start_entry
 --@include mark_cancelled
 --@lazy mark_for_migration
 --@lazy may_have_lost_mark
@@ -60,6 +67,7 @@ local operation = ARGV[9]
 local keeps_merged = ARGV[10] == "1"
 local may_be_merged = ARGV[11] == "1"
 local dedup_ms = ARGV[12]
+local asks_only = ARGV[13] == "1"
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "meta",
   "scheduled", "scheduled:data", "scheduled:dedup", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
@@ -68,12 +76,7 @@ local lease_name = get_lease_name(shard, group, id) -- The group, or the message
 local list = prefix .. ":q:" .. lease_name
 local relayed = prefix .. ":relayed:" .. database
 local task_key = prefix .. ":task:" .. id
-
--- The entries of a task's record are "<token> <status> <ms> <detail>"; see _results.lua.
-local function has_succeeded()
-  local last_entry = read("LINDEX", prefix .. ":result:" .. id, "-1") or ""
-  return string.find(last_entry, "^%d+ SUCCESSFUL ") ~= nil
-end
+local token = try_read("GET", prefix .. ":lock:" .. lease_name)
 
 -- Return whether the shard has a record of receiving the message from the database: in `relayed:<database>` for an
 -- outbox row, or in `kept:<database>` for the row of a durable queue.
@@ -122,9 +125,36 @@ local function search(depth, version)
   return { unread = unread }
 end
 
+-- Record the start of a head's first delivery, if no worker has. Readers derive it from the lease, and the next
+-- delivery would record it, but a cancelled task has no next delivery.
+local function record_first_start(task_body)
+  local deliveries = tonumber(redis.call("HGET", prefix .. ":attempts", lease_name) or "") or 0
+  local ended_deliveries = token and deliveries - 1 or deliveries
+  local record = read_task_record(shard, id)
+  local start = { id = id, group = group, body = task_body, status = "RUNNING", detail = "",
+    ttl_ms = format_int(PENDING_TASK_TTL_MS) }
+  if tonumber(token or "") and lacks_start_entry(shard, lease_name, record, token) then
+    start.token = token
+    start.holder = redis.call("HGET", prefix .. ":holders", lease_name) or "unknown"
+    start.at_ms = math.min(shard.now_ms, math.floor(tonumber(token) / 1000)) -- A token is the claim's time in µs.
+  elseif ended_deliveries > 0 and not record[TASK_RECORD_FIRST_ENTRY] then -- The first delivery has crashed.
+    start.token = "1" -- Older than any lease. Readers take 0 for the token of a group without a lease.
+    start.holder = "unknown"
+  else
+    return
+  end
+  write_task_record(shard, record, start)
+end
+
+-- Make sure that a task has a record, unless it stores no result. Call this while a head still has its `attempts`.
+local function keep_record(task_body, is_head)
+  if not is_task or tonumber(retention_ms) <= 0 then return end
+  create_task_record(shard, id, group, task_body, retention_ms)
+  if is_head then record_first_start(task_body) end
+end
+
 -- Store a task's cancellation, so that its result shows it. `state` is "asked" (to stop) or "removed".
-local function mark_task(state, task_body)
-  if tonumber(retention_ms) > 0 then create_task_record(shard, id, group, task_body, retention_ms) end
+local function mark_task(state)
   if shard.move then mark_for_migration(shard, group, "key task:" .. id) end
   redis.call("HSET", task_key, "group", group, "retention", retention_ms, "dedup", dedup_ms)
   mark_cancelled(shard, id, state)
@@ -145,7 +175,10 @@ local function cancel_unsent()
     end
   end
   record_call(shard, operation, "1")
-  if is_task and body ~= "" then mark_task("removed", body) end
+  if is_task and body ~= "" then
+    keep_record(body)
+    mark_task("removed")
+  end
 end
 
 -- A lease covers the head, or the first messages if it is a batch.
@@ -160,7 +193,8 @@ local function ask_to_stop(position, element)
   local elements = redis.call("LPOP", list, format_int(position))
   elements[position] = string.sub(element, 1, PUBLISHED_END) .. CANCELLED_EXPIRY .. task_body
   for index = position, 1, -1 do redis.call("LPUSH", list, elements[index]) end
-  mark_task("asked", task_body)
+  keep_record(task_body, position == 1)
+  mark_task("asked")
   journal_finished(shard, id) -- A restored message would lack the mark.
 end
 
@@ -184,18 +218,35 @@ local function remove_from_group(position, element, depth)
 end
 
 -- The last steps for any message that was stored in the shard.
-local function finish_removal(element, dedup_key)
+local function finish_removal(dedup_key)
   delete_scheduled(shard, { id })
   if dedup_key then redis.call("DEL", dedup_key) end
   increment_stat(shard, "cancelled", 1)
   record_changes(shard, CHANGE_FINISHED, { id })
   record_call(shard, operation, "1")
-  if is_task then mark_task("removed", string.sub(element, BODY_START)) end
+  if is_task then mark_task("removed") end
+end
+
+-- Ask the task to stop if it is leased, and return the reply's status.
+local function ask_if_leased(cancel_state)
+  local leased_count = token and get_batch_size(shard, lease_name) or 0
+  for position = 1, leased_count do
+    local element = read("LINDEX", list, format_int(position - 1)) or ""
+    if string.sub(element, 1, ID_LENGTH) == id and not has_task_succeeded(shard, id) then
+      if keeps_merged and counts_as_merged(false) then return "merged" end
+      ask_to_stop(position, element)
+      return "leased"
+    end
+  end
+  return cancel_state and "removed" or "gone"
 end
 
 if is_repeated(shard, operation, "1") then return { "ok", cursor } end
-if read("HMGET", task_key, "cancel")[1] == "removed" then return { "removed", cursor } end
-if has_succeeded() then return { "gone", "" } end
+local cancel_state = read("HMGET", task_key, "cancel")[1]
+if cancel_state == "removed" then return { "removed", cursor } end
+read("LLEN", prefix .. ":result:" .. id) -- Check the type before the first write.
+if asks_only then return { ask_if_leased(cancel_state), "" } end
+if has_task_succeeded(shard, id) then return { "gone", "" } end
 local is_unsent = source ~= "" and not was_received()
 if keeps_merged and counts_as_merged(is_unsent) then return { "merged", "" } end
 
@@ -210,7 +261,8 @@ if scheduled then
   local element = parse_scheduled_element(scheduled)
   local is_behind = true -- It isn't the head, so the head's attempts don't belong in its history entry.
   record_removed(shard, lease_name, { element }, "cancelled", is_behind)
-  finish_removal(element, dedup_key)
+  keep_record(string.sub(element, BODY_START))
+  finish_removal(dedup_key)
   return { "ok", "" }
 end
 
@@ -226,6 +278,7 @@ if is_leased(found.position) then
   if is_task and may_stop then ask_to_stop(found.position, found.element) end
   return { "leased", next_cursor }
 end
+keep_record(string.sub(found.element, BODY_START), found.position == 1)
 remove_from_group(found.position, found.element, depth)
-finish_removal(found.element, dedup_key)
+finish_removal(dedup_key)
 return { "ok", next_cursor }

@@ -18,6 +18,7 @@
 --@include find_position
 --@include read_task_record
 --@include format_start_entry
+--@include lacks_start_entry
 --@include follow_links
 --@include find_kept_group
 --@include parse_scheduled_group
@@ -88,19 +89,6 @@ local function get_location(group, record, cancel_state, is_leased)
   return location
 end
 
--- To save a round trip, workers record a first delivery only when it ends. Until then, derive its entry from the lease.
-local function add_missing_start(group, record, token)
-  local deliveries = try_read("HGET", prefix .. ":attempts", group) or "1"
-  if deliveries ~= "1" then return end
-  if record[TASK_RECORD_FIRST_ENTRY] then
-    local latest_entry = record[#record]
-    local is_recorded = string.match(latest_entry, "^%d+") == token
-    if is_recorded or string.find(latest_entry, "^%d+ SUCCESSFUL ") then return end
-  end
-  local holder = try_read("HGET", prefix .. ":holders", group)
-  table.insert(record, format_start_entry(shard, token, holder))
-end
-
 local record = read_task_record(shard, id)
 if #record == 0 then record = build_record() end
 if not record then return { "unknown", "", "", "", "" } end
@@ -111,5 +99,8 @@ local token = try_read("GET", prefix .. ":lock:" .. group)
 local last_error = redis.call("HGET", prefix .. ":errors", group)
 local is_leased = tonumber(token or "") ~= nil
 local location = get_location(group, record, cancel_state, is_leased)
-if location == "head" and is_leased then add_missing_start(group, record, token) end
+if location == "head" and is_leased and lacks_start_entry(shard, group, record, token) then
+  local holder = try_read("HGET", prefix .. ":holders", group)
+  table.insert(record, format_start_entry(shard, token, holder))
+end
 return { location, token or "", last_error or "", progress or "", cancelled_ms or "", unpack(record) }

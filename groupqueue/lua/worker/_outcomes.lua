@@ -211,20 +211,22 @@ end
 
 --@define settle_cancelled
 -- Remove a cancelled head instead of applying the settlement's outcome.
---@include try_read
---@include write_receipts
---@include record_removed
+--@include decrement_deliveries
+--@include forget_start
 --@include record_cancelled
 local function settle_cancelled(shard, settlement, head)
   settlement.outcome = "cancel"
-  -- A worker that knows of the cancellation has sent the history entry, which leaves only the receipt.
-  settlement.is_recorded = settlement.release_kind ~= "cancel"
-  if settlement.is_recorded then
-    record_removed(shard, settlement.group, { head }, "cancelled")
-  elseif try_read("GET", shard.prefix .. ":watched") then
-    write_receipts(shard, { head }, "cancelled")
+  local unfinished = math.max(1, tonumber(settlement.batch_size or "1") - tonumber(settlement.done or "0"))
+  local is_unstarted = (settlement.unused or 0) >= unfinished
+  if is_unstarted then
+    forget_start(shard, head, settlement.token)
+    decrement_deliveries(shard, settlement.group)
   end
-  record_cancelled(shard, settlement.group, head, settlement.has_stopped and "stopped" or "ended")
+  local uses_workers_entry = record_cancelled(shard, settlement.group, head, {
+    state = settlement.has_stopped and "stopped" or "ended",
+    has_history = settlement.release_kind == "cancel",
+  })
+  settlement.is_recorded = not uses_workers_entry
   redis.call("LPOP", settlement.list)
   return 1, settlement.now
 end

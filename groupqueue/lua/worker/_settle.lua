@@ -143,10 +143,10 @@ local function apply_settlement(shard, settlement, counts)
 
   if settlement.outcome ~= "ack" then
     local COUNTERS = { retry = "retried", crash = "retried", release = "released", dead = "dead",
-      dead_group = "dead", halt = "halted", cancel = "cancelled", decline = "declined" }
+      dead_group = "dead", halt = "halted", decline = "declined" }
     local popped, due = apply_failure_or_release(shard, settlement)
     local counter = COUNTERS[settlement.outcome] -- The outcome may have changed, e.g. from retry to cancel.
-    counts[counter] = (counts[counter] or 0) + 1
+    if counter then counts[counter] = (counts[counter] or 0) + 1 end -- settle_cancelled counts its own.
     return acked_before, popped, due
   end
 

@@ -23,6 +23,7 @@
 --@include end_leases
 --@include wake_worker
 --@include try_read
+--@include forget_start
 local ABANDONED_FETCH_TTL_MS = "600000" -- Much longer than a command can be in transit.
 local LOWEST_SCORE_US = -999 -- The integrity check rejects lower scores; see is_valid_due_time.
 
@@ -50,6 +51,7 @@ local function read_lease(group)
     group = group,
     tier = get_tier(shard, group),
     depth = depth,
+    token = token,
     claimed_us = tonumber(token), -- A token is the claim's time in µs.
     has_crashed = is_dead and (started == "all" or is_started[token]),
   }
@@ -91,6 +93,9 @@ local function release_unstarted(leases)
       refunds[index] = { group = lease.group, count = get_batch_size(shard, lease.group) }
     end
     refund_rates(shard, refunds, queue_rate, group_rate)
+  end
+  for _, lease in ipairs(leases) do
+    forget_start(shard, redis.call("LINDEX", prefix .. ":q:" .. lease.group, "0") or "", lease.token)
   end
   release_leases(shard, placements)
 end

@@ -42,6 +42,7 @@
 --@include parse_timestamps
 --@include record_removed
 --@include is_cancelled
+--@lazy forget_start
 --@lazy record_cancelled
 --@include record_changes
 --@include take_snooze
@@ -160,14 +161,12 @@ local function shrink_lease(group)
 end
 
 -- Record the cancelled tasks among removed elements, and return the other elements.
-local function exclude_cancelled(group, elements)
+local function exclude_cancelled(request, elements)
   local others = {}
   for index, element in ipairs(elements) do
     if is_cancelled(element) then
-      local is_behind = index > 1
-      record_removed(shard, group, { element }, "cancelled", is_behind)
-      record_cancelled(shard, group, element, "ended")
-      increment_stat(shard, "cancelled", 1)
+      forget_start(shard, element, request.token)
+      record_cancelled(shard, request.group, element, { state = "ended", is_behind = index > 1 })
     else
       others[#others + 1] = element
     end
@@ -190,7 +189,7 @@ local function remove_superseded(request)
     request.failed_ms = inherit_streak(shard, group, removed[1], survivor_id)
   end
   local is_behind = is_cancelled(removed[1]) -- If so, the head's attempts belong to none of the superseded messages.
-  local replaced = exclude_cancelled(group, removed)
+  local replaced = exclude_cancelled(request, removed)
   -- Add the messages to the history and to a durable queue's journal, in which a task's entry names its survivor.
   record_removed(shard, group, replaced, "superseded", is_behind)
   local is_task = request.kind ~= "message"

@@ -172,7 +172,8 @@ class Attempt:
         `state` is READY if the task will be retried, otherwise FAILED. For `unrecorded`, see
         `_record`.
         """
-        detail = encode_error(serialize_error(error), self._delivery.topic, self._config.codec)
+        stored = serialize_error(error)._replace(is_cancelled=self.is_cancelled)
+        detail = encode_error(stored, self._delivery.topic, self._config.codec)
         return self._record_error(state, detail, unrecorded)
 
     def decline(self, error: BaseException) -> bool:
