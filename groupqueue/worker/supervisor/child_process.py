@@ -63,7 +63,7 @@ class ChildProcess:
     consecutive_crashes: int = 0
     """Determines the delay before the next restart."""
     consecutive_failed_starts: int = 0
-    """How many processes in a row have exited before they finished starting up."""
+    """How many processes in a row could not be run, or exited before they had started up."""
     restart_at: float | None = None
     kill_at: float | None = None
     """The time at which to kill the process, once it has been told to stop."""

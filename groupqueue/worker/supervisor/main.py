@@ -23,6 +23,7 @@ import subprocess
 import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from typing import Any
 
 from groupqueue.common.os_signals import handle_signals
@@ -50,7 +51,7 @@ from groupqueue.worker.supervisor.process_logs import (
 )
 from groupqueue.worker.supervisor.process_status import ProcessStatus
 from groupqueue.worker.supervisor.recycler import Recycler
-from groupqueue.worker.supervisor.spawning import SpawnedProcess, spawn
+from groupqueue.worker.supervisor.spawning import SpawnedProcess, is_shortage, spawn
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -300,7 +301,7 @@ class Supervisor:
         try:
             spawned = spawn(child.entry_point, self._wake)
         except (OSError, RuntimeError) as error:
-            self._start_later(child, error)
+            self._handle_spawn_error(child, error)
             return
         child.attach(spawned)
         self._selector.register(spawned.report_read_fd, selectors.EVENT_READ, child)
@@ -338,8 +339,13 @@ class Supervisor:
         remaining = options.max_seconds - (time.monotonic() - self._started_at)
         return replace(options, max_seconds=max(0.001, remaining))
 
-    def _start_later(self, child: ChildProcess, error: Exception) -> None:
-        """Schedule another attempt to start a process after the system ran out of resources."""
+    def _handle_spawn_error(self, child: ChildProcess, error: OSError | RuntimeError) -> None:
+        """Try again later. Only a shortage of resources is retried without a limit."""
+        if not is_shortage(error):  # For example, a deploy has deleted the interpreter.
+            child.consecutive_failed_starts += 1
+            if child.consecutive_failed_starts > MAX_FAILED_STARTS:
+                self._give_up(child, lambda text, fields: report_death(text, error, extra=fields))
+                return
         child.consecutive_crashes += 1
         delay = _restart_delay_seconds(child.consecutive_crashes)
         child.restart_at = time.monotonic() + delay
@@ -441,7 +447,7 @@ class Supervisor:
             )
             report_exit(child, code, text, {"action": "process_not_replaced"})
         elif is_misconfigured:
-            self._handle_permanent_failure(child, code)
+            self._give_up(child, partial(report_exit, child, code))
         else:
             self._schedule_restart(child, code)
 
@@ -460,7 +466,7 @@ class Supervisor:
             child.consecutive_crashes = 0
         child.consecutive_crashes += 1
         if child.consecutive_failed_starts > MAX_FAILED_STARTS:
-            self._handle_permanent_failure(child, code)
+            self._give_up(child, partial(report_exit, child, code))
             return
         delay = _restart_delay_seconds(child.consecutive_crashes)
         child.restart_at = time.monotonic() + delay
@@ -474,15 +480,16 @@ class Supervisor:
         else:
             report_exit(child, code, "Worker process died (%s); restarting it", fields)
 
-    def _handle_permanent_failure(self, child: ChildProcess, code: int) -> None:
+    def _give_up(self, child: ChildProcess, report: Callable[[str, dict[str, str]], None]) -> None:
+        """Stop starting a child. `report` logs a text, with the cause in its placeholder."""
         child.is_done = True
+        child.restart_at = None
         if child.options.is_isolated:
             # The other processes keep working, and will request an isolation process again.
-            text = "Could not start the isolation process (%s)"
-            report_exit(child, code, text, {"action": "start_failed"})
+            report("Could not start the isolation process (%s)", {"action": "start_failed"})
             return
         text = "Worker process failed permanently (%s); shutting down"
-        report_exit(child, code, text, {"action": "process_given_up"})
+        report(text, {"action": "process_given_up"})
         self._summary.has_permanent_failure = True
         if not self._is_stopping:
             self.broadcast("drain")

@@ -8,6 +8,7 @@ starts subprocesses, and communicates through the board and two pipes, which clo
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import subprocess
 import sys
@@ -19,6 +20,11 @@ from groupqueue.common.system import system
 from groupqueue.worker import child
 from groupqueue.worker.board import NO_FILE, Board
 from groupqueue.worker.supervisor.original_command_line import EntryPoint, get_startup_environment
+
+_SHORTAGE_ERRNOS = (errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
+# ERROR_OUTOFMEMORY, ERROR_NO_SYSTEM_RESOURCES, ERROR_COMMITMENT_LIMIT and ERROR_NOT_ENOUGH_QUOTA,
+# all of which Python reports as EINVAL.
+_SHORTAGE_WINERRORS = (14, 1450, 1455, 1816)
 
 
 class SpawnedProcess(NamedTuple):
@@ -37,7 +43,7 @@ def spawn(entry_point: EntryPoint | None, on_exit: Callable[[], None]) -> Spawne
     """Start a process. When it exits, `on_exit` is called from another thread.
 
     Raises:
-        OSError: If the system is out of processes, memory or file descriptors.
+        OSError: If the interpreter cannot be run, or a resource has run out; see `is_shortage`.
         RuntimeError: If the system is out of threads.
     """
     with contextlib.ExitStack() as on_failure:
@@ -68,6 +74,13 @@ def spawn(entry_point: EntryPoint | None, on_exit: Callable[[], None]) -> Spawne
         threading.Thread(target=wait_for_exit, daemon=True).start()
         on_failure.pop_all()
     return SpawnedProcess(process, read_fd, board, inherited_report, inherited_board)
+
+
+def is_shortage(error: OSError | RuntimeError) -> bool:
+    """Return whether `spawn` has run out of processes, threads, memory or file descriptors."""
+    if not isinstance(error, OSError):
+        return True
+    return error.errno in _SHORTAGE_ERRNOS or getattr(error, "winerror", 0) in _SHORTAGE_WINERRORS
 
 
 def _run_child_script(

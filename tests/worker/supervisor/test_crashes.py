@@ -131,6 +131,7 @@ def test_process_is_restarted_after_any_exit(harness: WorkerHarness) -> None:
 def test_start_is_retried_when_out_of_file_descriptors(
     harness: WorkerHarness,
 ) -> None:
+    harness.config.constants["groupqueue.worker.supervisor.main.MAX_FAILED_STARTS"] = 0
     # With a launcher, the worker gets a new interpreter, in which no modules are preloaded.
     worker = harness.start_worker(launcher=["env"])
     [first] = harness.wait_for_processes()
