@@ -44,6 +44,11 @@ def get_paths(queue: str) -> list[str]:
     return [path for path, task in _get_imported_tasks().items() if task.queue == queue]
 
 
+def get_modules() -> set[str]:
+    """Return the names of the modules that have declared this process's tasks."""
+    return {task.module for task in _get_imported_tasks().values()}
+
+
 def count() -> int:
     """Return how many tasks this process has."""
     return len(_get_imported_tasks())

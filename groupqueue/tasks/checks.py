@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import os
+import sys
+from collections import defaultdict
 from collections.abc import Collection, Mapping
 from typing import Any
 
@@ -12,6 +15,7 @@ from groupqueue import conf, registry
 from groupqueue.checks import TAG, get_retry_warnings
 from groupqueue.core.validators import reject_unknown_keys
 from groupqueue.exceptions import ConfigurationError, HandlerError, UnknownTask
+from groupqueue.registry import tasks as task_registry
 from groupqueue.registry.discovery import may_import
 from groupqueue.tasks.coalescing import validate_coalescing
 from groupqueue.tasks.compat import InvalidTask
@@ -88,6 +92,27 @@ def check_scheduled_tasks(**_kwargs: Any) -> list[checks.CheckMessage]:
         except UnknownTask as error:
             messages.append(checks.Warning(f"A schedule cannot run: {error}", id=f"{TAG}.W016"))
     return messages
+
+
+@checks.register(TAG)
+def check_task_modules(**_kwargs: Any) -> list[checks.CheckMessage]:
+    """Check for a file that declares its tasks again under another module name (W019)."""
+    registry.discover()
+    names_by_file = defaultdict(list)
+    for name in sorted(task_registry.get_modules()):
+        if file := getattr(sys.modules[name], "__file__", None):
+            names_by_file[os.path.realpath(file)].append(name)
+    return [
+        checks.Warning(
+            f"{file} is imported as {' and as '.join(map(repr, names))}, so each of its tasks"
+            " exists under several names. Each name has its own schedule, concurrency limit,"
+            " coalescing and TASK_OPTIONS",
+            hint="Import the module by one name everywhere: the one that matches INSTALLED_APPS.",
+            id=f"{TAG}.W019",
+        )
+        for file, names in names_by_file.items()
+        if len(names) > 1
+    ]
 
 
 def _check_limits(name: str, queue: str, options: Mapping[str, Any]) -> list[checks.CheckMessage]:
