@@ -1,10 +1,12 @@
-"""Let a task, and so its results, be pickled even if its options contain lambdas."""
+"""Let a task and its results be pickled, even before Django 6.1 or if its options have lambdas."""
 
 from __future__ import annotations
 
 import pkgutil
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from typing import Any, NoReturn
+
+from django.utils.module_loading import import_string
 
 from groupqueue.tasks.compat import InvalidTask, Task
 from groupqueue.tasks.copying import copy_task
@@ -24,7 +26,33 @@ class _DeclaredOption:
         return pkgutil.resolve_name, (f"{function.__module__}:{function.__qualname__}.{self.name}",)
 
 
-def replace_functions(task: Task[..., Any]) -> Task[..., Any]:
+def reduce_task(task: Task[..., Any]) -> Any:
+    """Return the value of a task's `__reduce__()`."""
+    copy = _replace_functions(task)
+    if "__reduce__" in vars(Task):  # Django 6.1 and later.
+        return Task.__reduce__(copy)
+    # The function can't be pickled, because its name refers to the task.
+    values = {item.name: getattr(copy, item.name) for item in fields(task) if item.name != "func"}
+    return restore_task, (task.module_path, values)
+
+
+def restore_task(path: str, values: dict[str, Any]) -> Task[..., Any]:
+    """Return a copy of a declared task with other options. Pickles refer to this by its path."""
+    declared = import_string(path)
+    if not isinstance(declared, Task):
+        raise InvalidTask(f"cannot unpickle {path!r}, because that name doesn't refer to a task")
+    return copy_task(declared, **values)
+
+
+def missing_rule(*_args: Any, **_kwargs: Any) -> NoReturn:
+    """Stand in for a lambda that was passed to `using()`. Pickles refer to this by its path."""
+    raise InvalidTask(
+        "this task was pickled without the lambda or local function that was passed to using():"
+        " pass it again, or use a module-level function"
+    )
+
+
+def _replace_functions(task: Task[..., Any]) -> Task[..., Any]:
     """Return a copy of a task to pickle in its place."""
     declared = get_declared_options(task)
     configured = apply_settings(task.module_path, task.backend, declared)
@@ -41,14 +69,6 @@ def replace_functions(task: Task[..., Any]) -> Task[..., Any]:
     if derived and derived.rule is configured.get("group"):
         changes["_derived_group"] = DerivedGroup(derived.name)  # This selects the current rule.
     return copy_task(task, **changes)
-
-
-def missing_rule(*_args: Any, **_kwargs: Any) -> NoReturn:
-    """Stand in for a lambda that was passed to `using()`. Pickles refer to this by its path."""
-    raise InvalidTask(
-        "this task was pickled without the lambda or local function that was passed to using():"
-        " pass it again, or use a module-level function"
-    )
 
 
 def _is_anonymous(value: object) -> bool:

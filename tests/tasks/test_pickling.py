@@ -1,15 +1,17 @@
-"""Tests for pickling results, as `cache.set()` does."""
+"""Tests for pickling tasks and results, as process pools and `cache.set()` do."""
 
 import copy
+import multiprocessing
 import pickle
+from concurrent.futures import ProcessPoolExecutor
+from decimal import Decimal
 
 import django
 import pytest
 
 from groupqueue.tasks.compat import InvalidTask
+from tests.tasks import shop
 from tests.tasks.test_options import configure
-
-pytestmark = pytest.mark.skipif(django.VERSION < (6, 1), reason="requires Django 6.1")
 
 
 @pytest.mark.parametrize("source", ["decorator", "settings"])
@@ -53,3 +55,40 @@ def test_lambda_from_using_is_copied_but_must_be_passed_again_after_pickling(
         loaded.task.enqueue(3)
 
     assert [message.dedup_key for message in published_messages] == ["key:0", "key:1", "key:2"]
+
+
+@pytest.mark.parametrize("method", ["call", "acall", "apply", "aapply", "enqueue", "get_result"])
+def test_methods_of_a_task_can_be_pickled(method):
+    job = shop.ship.using(priority=9, group="parcels")
+
+    loaded = pickle.loads(pickle.dumps(getattr(job, method)))
+
+    assert loaded.__func__ is getattr(job, method).__func__
+    assert (loaded.__self__, loaded.__self__.priority) == (job, 9)
+
+
+def test_unpickled_task_keeps_its_context_types_and_errors(define):
+    job = define(
+        "@task(takes_context=True)\ndef job(context, price): raise OSError(repr(price))"
+    ).job
+
+    result = pickle.loads(pickle.dumps(job)).apply(Decimal("9.90"))
+
+    assert pickle.loads(pickle.dumps(result)).errors[-1].message == "Decimal('9.90')"
+
+
+def test_task_that_a_deploy_has_removed_cannot_be_unpickled(define):
+    pickled = pickle.dumps(define("@task\ndef job(): ...").job)
+    define("def job(): ...")
+
+    # Django 6.1 raises ValueError.
+    with pytest.raises((InvalidTask, ValueError), match=r"tests\.jobs\.job"):
+        pickle.loads(pickled)
+
+
+@pytest.mark.slow
+def test_process_pool_can_call_a_task():
+    context = multiprocessing.get_context("spawn")
+    with ProcessPoolExecutor(1, context, initializer=django.setup) as pool:
+        assert pool.submit(shop.charge.call, 17, 250).result() == {"charged": 250}
+        assert pool.submit(shop.note.call, "declared with Django's decorator").result() is None

@@ -19,6 +19,9 @@ no_site_packages = true
 
 [mypy-groupqueue.tasks,groupqueue.tasks.decorators,groupqueue.tasks.compat,groupqueue.core.*]
 follow_imports = silent
+
+[mypy-groupqueue.tasks.stored_results]
+follow_imports = silent
 """
 PROGRAM = """
 from typing import assert_type
@@ -36,6 +39,8 @@ charge.enqueue(17)
 charge.enqueue("wrong")  # type: ignore[arg-type]
 ship.using(priority=1).enqueue("wrong")  # type: ignore[arg-type]
 assert_type(ship.call(17), str)
+assert_type(ship.apply(17).errors[-1].message, str)
+charge.enqueue(17).refresh()
 task(max_atempts=3)  # type: ignore[call-overload]
 """
 
