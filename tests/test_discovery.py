@@ -62,7 +62,7 @@ def manage(project: Project, *arguments: str) -> subprocess.CompletedProcess[str
 def burst(project: Project, *options: str) -> tuple[set[str], set[str], str]:
     """Run a worker, and return the topics that it listed, those that it handled, and its log."""
     result = manage(project, "run_group_workers", "--burst", *options)
-    listed = re.findall(r"handler  (\S+):", result.stdout)
+    listed = re.findall(r"handler  (\S+)", result.stdout)
     return set(listed), set(re.findall(r"handled (\S+)", result.stdout)), result.stderr
 
 
@@ -329,7 +329,7 @@ def test_banner_lists_schedules_and_a_stray_one_is_logged(project: Project) -> N
     worker = manage(project, "run_group_workers", "--burst")
     shell = manage(project, "shell", "-c", "import shop.tasks, shop.stray")
 
-    assert "  tasks    2\n  schedule shop.jobs.hourly: every 1h in group" in worker.stdout
+    assert "  task     shop.jobs.hourly  every 1h\n  task     shop.tasks.plain\n" in worker.stdout
     assert "daily" not in worker.stdout
     assert "has a schedule" not in worker.stderr
     assert re.findall(r"Task '(.+)' has a schedule", shell.stderr) == ["shop.stray.daily"]

@@ -28,11 +28,12 @@ def format_short_command(queue: str, subcommand: str, name: str = "", *arguments
     if name.startswith("-"):
         words.append("--")
     if name:
-        words += map(_quote, (name, *arguments))
+        words += map(quote_name, (name, *arguments))
     return " ".join(words)
 
 
-def _quote(name: str) -> str:
+def quote_name(name: str) -> str:
+    """Quote a name for a shell, or return a placeholder if it can't be pasted."""
     # An escaped name would be a different name, and a backtick would seem to end the command.
     can_be_pasted = name.isprintable() and "`" not in name
     return shlex.quote(name) if can_be_pasted else "NAME"

@@ -39,19 +39,14 @@ def is_declared(path: str) -> bool:
     return path in _own
 
 
-def get_paths(queue: str) -> list[str]:
-    """Return the paths of this process's tasks that use a queue by default."""
-    return [path for path, task in _get_imported_tasks().items() if task.queue == queue]
+def get_paths(queue: str | None = None) -> list[str]:
+    """Return the paths of this process's tasks, or of those that use a queue by default."""
+    return [path for path, task in _get_imported_tasks().items() if queue in (None, task.queue)]
 
 
 def get_modules() -> set[str]:
     """Return the names of the modules that have declared this process's tasks."""
     return {task.module for task in _get_imported_tasks().values()}
-
-
-def count() -> int:
-    """Return how many tasks this process has."""
-    return len(_get_imported_tasks())
 
 
 def get_digests() -> set[str]:

@@ -8,6 +8,8 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from django.dispatch import Signal
+
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.settlements import Settlement
 from groupqueue.worker.leases import RUNNING, OwnedLease
@@ -17,6 +19,9 @@ if TYPE_CHECKING:
     from groupqueue.exceptions import HandlerTimeout
     from groupqueue.handlers import Handler
     from groupqueue.outbox.inbox.queries import State
+
+call_ended = Signal()
+"""For internal use. Sent with the `call` and its `result`, before the result is settled."""
 
 
 class CallResult(NamedTuple):

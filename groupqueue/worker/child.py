@@ -14,6 +14,7 @@ that it is in a worker process and handles messages instead of supervising.
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import runpy
@@ -104,6 +105,9 @@ def work() -> int:
 
     # Register the hook again in case the project's script called exec().
     _register_fork_hook()
+    # In a file or a pipe, the output of print() would be late, and lost if the process is killed.
+    if isinstance(sys.__stdout__, io.TextIOWrapper) and not sys.__stdout__.closed:
+        sys.__stdout__.reconfigure(line_buffering=True)
     # Subprocesses of handlers must not inherit the variable or the pipes.
     command_fd, report_to, board_fd = map(int, os.environ.pop(WORKER_ENV_VAR).split())
     os.set_inheritable(command_fd, False)

@@ -1,68 +1,199 @@
-"""Print a repeated traceback only once, on consoles that the project hasn't configured."""
+"""Format log records for the consoles that the project hasn't configured.
+
+Only the output changes. Other log handlers and error trackers receive every record whole.
+"""
 
 from __future__ import annotations
 
 import copy
 import logging
 import re
+import sys
+import time
+from contextvars import ContextVar
+
+from django.core.management.color import Style, color_style, no_style
 
 from groupqueue import conf
 from groupqueue.core.exception_chains import walk
 from groupqueue.core.text_formatting import format_error, printable
-from groupqueue.worker.log_escaping import LOGGERS
+from groupqueue.core.tracebacks import trim_traceback
+from groupqueue.worker.exit_codes import EXIT_TIMEOUT
+from groupqueue.worker.log_escaping import FRAMEWORK_LOGGERS, LOGGERS
+from groupqueue.worker.options import WorkerOptions
 
+HANDLER_NAME = "groupqueue-default"
 # After this long, the first traceback is hard to find, so it is printed again.
 REPEAT_SECONDS = 600.0
 MAX_TRACEBACKS = 1000
+INDENT = " " * len("12:00:00  ")
+"""Aligns a line with the text after `format_clock`."""
 
 _FRAME = re.compile(r'^[ |]+File ".*", line \d+.*$', re.MULTILINE)
+# `attempt_lines` reports these events instead.
+_REPLACED_ACTIONS = frozenset(
+    {
+        "batch_split",
+        "group_halted",
+        "message_dead",
+        "message_declined",
+        "message_expired",
+        "message_failed",
+        "message_succeeded",
+    }
+)
+# These concern the worker's processes rather than its tasks, and need no attention.
+_ROUTINE_ACTIONS = frozenset({"handed_back", "leases_ended", "worker_started"})
+_ROUTINE_STOP_REASONS = frozenset(
+    {"burst", "handler overdue", "max_messages", "max_seconds", "quarantine empty", "recycling"}
+)
+
+reported_task_id: ContextVar[str] = ContextVar("reported_task_id", default="")
+"""The task for which the worker last sent one of the Tasks framework's signals."""
+_printed_at: dict[int, float] = {}
+"""When each traceback was last printed, by the hash of its exception types and frames."""
 
 
 class ConsoleFormatter(logging.Formatter):
-    """Replaces a traceback with its error if the same types were raised at the same lines."""
+    """Starts a traceback at the task, and replaces a repeated traceback with its error."""
 
-    def __init__(self, fmt: str | None = None) -> None:
+    def __init__(self, fmt: str | None = None, colors: Style | None = None) -> None:
         super().__init__(fmt)
-        self._printed_at: dict[int, float] = {}
-        """When each traceback was last printed, by the hash of its exception types and frames."""
+        self._colors = colors or no_style()
 
     def format(self, record: logging.LogRecord) -> str:
         """Format a record without changing what other log handlers receive."""
         error = record.exc_info[1] if record.exc_info else None
-        if error is None or record.name not in LOGGERS or not self._is_repeat(record, error):
-            return super().format(record)
         brief = copy.copy(record)
+        brief.levelname = _color_by_level(self._colors, record, record.levelname)
+        # The filter in `log_escaping` has already formatted the traceback.
+        if error is None or record.name not in LOGGERS or not record.exc_text:
+            return super().format(brief)
+        if not is_repeat(error, record.exc_text, record.created):
+            # Any other record is about an error of groupqueue's, which needs all of its frames.
+            if hasattr(record, "message_name") or record.name in FRAMEWORK_LOGGERS:
+                name = getattr(record, "message_name", "")
+                brief.exc_text = trim_traceback(record.exc_text, name)
+            return super().format(brief)
         brief.exc_info = None
         brief.exc_text = None
         line = super().format(brief)
         summary = printable(format_error(error))
-        if summary not in line:
-            line += f". Error: {summary}"
-        return f"{line} (traceback shown earlier)"
+        if summary in line:  # Add nothing, because the line may end with a command.
+            return line
+        return f"{line}. Error: {summary} (traceback shown earlier)"
 
-    def _is_repeat(self, record: logging.LogRecord, error: BaseException) -> bool:
-        """Return whether a traceback was printed recently. If not, record it as printed."""
-        # The filter in `log_escaping` has already formatted the traceback.
-        frames = _FRAME.findall(record.exc_text or "")
-        if not frames:
+
+class DevelopmentConsole(logging.StreamHandler):  # type: ignore[type-arg]
+    """The default console while DEBUG is on, which `attempt_lines` writes to as well."""
+
+    def __init__(self, colors: Style, *, is_verbose: bool) -> None:
+        super().__init__()
+        self.colors = colors
+        self._is_verbose = is_verbose
+        self.setFormatter(ConsoleFormatter())
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Leave out the records that repeat another line, or that a developer doesn't need."""
+        if getattr(record, "action", "") in _REPLACED_ACTIONS:
             return False
-        types = [id(type(related)) for related in walk(error, with_context=True)]
-        key = hash((*types, *frames))
-        printed_at = self._printed_at.get(key)
-        if printed_at is not None and record.created - printed_at < REPEAT_SECONDS:
-            return True
-        if len(self._printed_at) >= MAX_TRACEBACKS:
-            self._printed_at.clear()
-        self._printed_at[key] = record.created
-        return False
+        return self._is_verbose or not _is_routine(record)
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Begin a record with the time of day, and colour its first line by its level."""
+        line, newline, rest = super().format(record).partition("\n")
+        if getattr(record, "action", "") == "handler_overdue":
+            _error, newline, rest = rest.partition("\n")  # The message includes the error.
+        line = _color_by_level(self.colors, record, line)
+        return f"{format_clock(record.created)}{line}{newline}{rest}"
+
+    def write(self, line: str, *notes: str, traceback: str = "") -> None:
+        """Print text that isn't a log record. It must already be escaped."""
+        lines = [line, *(INDENT + note for note in notes)]
+        if traceback:
+            lines.insert(1, traceback)
+        self.handle(logging.makeLogRecord({"msg": "\n".join(lines), "levelno": logging.INFO}))
+
+
+def create_handler(options: WorkerOptions) -> logging.Handler:
+    """Return the log handler for a project that has none for groupqueue."""
+    has_color = options.force_color or (not options.no_color and _is_terminal())
+    colors = color_style(options.force_color) if has_color else no_style()
+    handler: logging.Handler
+    if conf.is_debug():
+        handler = DevelopmentConsole(colors, is_verbose=options.verbosity > 1)
+    else:
+        handler = logging.StreamHandler()
+        fmt = "%(asctime)s %(process)d %(levelname)s %(message)s"
+        handler.setFormatter(ConsoleFormatter(fmt, colors))
+    handler.name = HANDLER_NAME
+    return handler
+
+
+def format_clock(timestamp: float) -> str:
+    """Format the time of day with which a line begins."""
+    return time.strftime("%H:%M:%S  ", time.localtime(timestamp))
 
 
 def shorten_task_failures() -> None:
     """Also apply the formatter where the Tasks framework prints a final failure by default."""
+    for handler in _get_framework_handlers():
+        if handler.formatter is None:
+            handler.setFormatter(ConsoleFormatter())
+
+
+def hide_task_records() -> None:
+    """Keep the Tasks framework's records of the worker's attempts off the default consoles."""
+    for handler in _get_framework_handlers():
+        handler.addFilter(_is_not_attempt)
+
+
+def is_repeat(error: BaseException, traceback: str, now: float) -> bool:
+    """Return whether the same types were raised at the same lines recently, or else note them."""
+    # The worker's frames depend on where the error is logged.
+    frames = _FRAME.findall(trim_traceback(traceback, ""))
+    if not frames:
+        return False
+    types = [id(type(related)) for related in walk(error, with_context=True)]
+    key = hash((*types, *frames))
+    printed_at = _printed_at.get(key)
+    if printed_at is not None and now - printed_at < REPEAT_SECONDS:
+        return True
+    if len(_printed_at) >= MAX_TRACEBACKS:
+        _printed_at.clear()
+    _printed_at[key] = now
+    return False
+
+
+def _get_framework_handlers() -> list[logging.Handler]:
+    """Return the default log handlers that print the Tasks framework's records."""
+    handlers = [logging.lastResort] if logging.lastResort else []  # The backport has no handler.
     if conf.has_default_logging():
-        for handler in logging.getLogger("django").handlers:
-            if handler.name == "console" and handler.formatter is None:
-                handler.setFormatter(ConsoleFormatter())
-    # The backport's logger has no handler.
-    if logging.lastResort is not None and logging.lastResort.formatter is None:
-        logging.lastResort.setFormatter(ConsoleFormatter())
+        django_handlers = logging.getLogger("django").handlers
+        handlers += [handler for handler in django_handlers if handler.name == "console"]
+    return handlers
+
+
+def _is_not_attempt(record: logging.LogRecord) -> bool:
+    # Compare the id, because a task may use another backend to run a task of its own.
+    task_id = reported_task_id.get()
+    return not (record.name in FRAMEWORK_LOGGERS and task_id and task_id in record.getMessage())
+
+
+def _is_terminal() -> bool:
+    return sys.stderr is not None and sys.stderr.isatty()
+
+
+def _is_routine(record: logging.LogRecord) -> bool:
+    action = getattr(record, "action", "")
+    if action == "worker_stopping":
+        return getattr(record, "reason", "") in _ROUTINE_STOP_REASONS
+    if action == "process_replaced":  # The record of the timeout has announced the restart.
+        return getattr(record, "exit_code", None) == EXIT_TIMEOUT
+    return action in _ROUTINE_ACTIONS
+
+
+def _color_by_level(colors: Style, record: logging.LogRecord, text: str) -> str:
+    if record.levelno >= logging.ERROR:
+        return colors.ERROR(text)
+    return colors.WARNING(text) if record.levelno >= logging.WARNING else text

@@ -11,7 +11,8 @@ from groupqueue.core.exception_chains import get_traceback
 from groupqueue.core.text_formatting import format_error, format_with_messages, printable
 
 # The task frameworks log the exceptions of failed tasks themselves.
-LOGGERS = ("groupqueue", "groupqueue.worker", "django.tasks", "django_tasks")
+FRAMEWORK_LOGGERS = ("django.tasks", "django_tasks")
+LOGGERS = ("groupqueue", "groupqueue.worker", *FRAMEWORK_LOGGERS)
 
 
 def install() -> None:
@@ -35,7 +36,7 @@ def escape_record(record: logging.LogRecord) -> bool:
     error = record.exc_info[1] if record.exc_info else None
     if error is not None:
         try:
-            record.exc_text = _format_traceback(error)  # Formatters reuse this text.
+            record.exc_text = format_traceback(error)  # Formatters reuse this text.
         except BaseException:
             # The exception can't be formatted. Remove it from the record, because other formatters
             # and error trackers would fail in the same way.
@@ -45,7 +46,7 @@ def escape_record(record: logging.LogRecord) -> bool:
     return True
 
 
-def _format_traceback(error: BaseException) -> str:
+def format_traceback(error: BaseException) -> str:
     """Format a traceback as Python does, but with each exception's message escaped."""
     text = format_with_messages(error, _format_message).removesuffix("\n")
     return "\n".join(printable(line) for line in text.split("\n"))

@@ -11,16 +11,18 @@ from typing import Any, NamedTuple
 from django.dispatch import Signal
 
 from groupqueue import conf, signals
+from groupqueue.core.command_lines import format_command_line
 from groupqueue.core.delivery import Delivery
+from groupqueue.core.display_names import TASK_TOPICS
 from groupqueue.core.exception_chains import get_exc_info
-from groupqueue.exceptions import ServerUnavailable
+from groupqueue.exceptions import HandlerTimeout, ServerUnavailable
 from groupqueue.periodic import get_schedules, log_halted
 from groupqueue.worker import console, log_escaping
+from groupqueue.worker.options import WorkerOptions
 
 log = logging.getLogger("groupqueue.worker")
 
 _LEVELS = {0: logging.WARNING, 1: logging.INFO, 2: logging.DEBUG, 3: logging.DEBUG}
-_DEFAULT_HANDLER = "groupqueue-default"
 
 LOG_INTERVAL_SECONDS = 30.0
 # How long a failed request makes a shard count as unreachable. This must expire, because a shard
@@ -31,7 +33,7 @@ MAX_LOGGED_INTERRUPTIONS = 20
 
 # The keys are stored in heartbeats and passed to signal receivers, so they must not change.
 _STOP_REASONS = {
-    "asked to": "the supervisor requested a shutdown",
+    "asked to": "a shutdown was requested",
     "SIGTERM": "it received SIGTERM",
     "SIGHUP": "it received SIGHUP",
     "SIGBREAK": "it received Ctrl-Break",
@@ -46,20 +48,15 @@ _STOP_REASONS = {
 }
 
 
-def configure_logging(verbosity: int) -> None:
+def configure_logging(options: WorkerOptions) -> None:
     """Connect the logging receivers, and add a log handler if the project has none."""
     log_escaping.install()
     root = logging.getLogger("groupqueue")
     if not root.hasHandlers():
-        handler = logging.StreamHandler()
-        handler.name = _DEFAULT_HANDLER
-        handler.setFormatter(
-            console.ConsoleFormatter("%(asctime)s %(process)d %(levelname)s %(message)s")
-        )
-        root.addHandler(handler)
+        root.addHandler(console.create_handler(options))
         console.shorten_task_failures()
     if root.level == logging.NOTSET:
-        root.setLevel(_LEVELS.get(verbosity, logging.INFO))
+        root.setLevel(_LEVELS.get(options.verbosity, logging.INFO))
     _connect(signals.message_failed, _log_failed, logging.WARNING)
     _connect(signals.message_dead, _log_dead, logging.ERROR)
     _connect(signals.message_expired, _log_expired, logging.INFO)
@@ -75,7 +72,7 @@ def configure_logging(verbosity: int) -> None:
 def is_routed_by_project() -> bool:
     """Return whether the project's own log handlers receive the worker's INFO records."""
     names = [handler.name for handler in logging.getLogger("groupqueue").handlers]
-    return log.isEnabledFor(logging.INFO) and _DEFAULT_HANDLER not in names
+    return log.isEnabledFor(logging.INFO) and console.HANDLER_NAME not in names
 
 
 def _connect(signal: Signal, receiver: Any, level: int) -> None:
@@ -103,14 +100,39 @@ def describe_stop_reason(reason: str) -> str:
     return _STOP_REASONS.get(reason, reason)
 
 
+def describe_event(event: str, delivery: Delivery) -> str:
+    """Describe what has happened to an attempt, such as "Task failed: shop.tasks.charge …"."""
+    group = "" if delivery.group == delivery.id else f" in group {delivery.group!r}"
+    return (
+        f"{_get_noun(delivery).capitalize()} {event}: {delivery.name} {delivery.id}{group},"
+        f" attempt {delivery.attempt}, queue {delivery.queue!r}"
+    )
+
+
+def describe_halt(delivery: Delivery | None) -> str:
+    """Say what a halt means. The command that continues the group comes next."""
+    advice = "Fix the cause, then retry it:"
+    if delivery is not None:
+        is_concurrent = bool(delivery.lease.lane)
+        if is_concurrent or delivery.group == delivery.id:
+            return advice
+    return f"Later {_get_noun(delivery)}s in this group wait. {advice}"
+
+
+def _get_noun(delivery: Delivery | None) -> str:
+    return "task" if delivery is not None and delivery.topic in TASK_TOPICS else "message"
+
+
 def _log_started(delivery: Delivery, **_: Any) -> None:
-    log.debug("Message started: %s", delivery, extra=get_log_fields("message_started", delivery))
+    log.debug(
+        "%s", describe_event("started", delivery), extra=get_log_fields("message_started", delivery)
+    )
 
 
 def _log_succeeded(delivery: Delivery, duration_seconds: float, **_: Any) -> None:
     log.debug(
-        "Message succeeded: %s",
-        delivery,
+        "%s",
+        describe_event("succeeded", delivery),
         extra=get_log_fields("message_succeeded", delivery, duration_seconds=duration_seconds),
     )
 
@@ -122,9 +144,8 @@ def _log_failed(
         "not retrying" if retry_seconds is None else f"next attempt in {retry_seconds:.1f} s"
     )
     log.warning(
-        "Message failed: %s in queue %r; %s",
-        delivery,
-        delivery.queue,
+        "%s; %s",
+        describe_event("timed out" if isinstance(error, HandlerTimeout) else "failed", delivery),
         next_step,
         # For an exhausted message, the dead-letter or halt record has the traceback.
         exc_info=None if retry_seconds is None else get_exc_info(error),
@@ -145,13 +166,14 @@ def _log_expired(message_id: str, group: str, queue: str, **_: Any) -> None:
 
 
 def _log_dead(**fields: Any) -> None:
-    text = "Message %r in group %r was dead-lettered (reason: %s). Error: %s"
+    text = "%s %r in group %r was dead-lettered (reason: %s). Error: %s"
     _log_exhausted("message_dead", text, **fields)
 
 
 def _log_group_halted(**fields: Any) -> None:
-    text = "Message %r halted group %r until an operator resumes it (reason: %s). Error: %s"
-    _log_exhausted("group_halted", text, **fields)
+    text = "%s %r halted group %r (reason: %s). Error: %s. %s %s"
+    command = format_command_line(fields["queue"], "retry", fields["group"])
+    _log_exhausted("group_halted", text, describe_halt(fields["delivery"]), command, **fields)
     for schedule in get_schedules(fields["queue"]).values():
         if schedule.group == fields["group"]:
             log_halted(schedule)
@@ -160,7 +182,7 @@ def _log_group_halted(**fields: Any) -> None:
 def _log_exhausted(
     action: str,
     text: str,
-    *,
+    *advice: str,
     delivery: Delivery | None,
     message_id: str,
     group: str,
@@ -173,17 +195,23 @@ def _log_exhausted(
     fields = {"message_id": message_id, "group": group, "queue": queue, "reason": reason}
     log.error(
         text,
+        _get_noun(delivery).capitalize(),
         delivery.name if delivery else message_id,
         group,
         reason,
         error,
+        *advice,
         exc_info=get_exc_info(exception),
         extra=get_log_fields(action, delivery, **fields),
     )
 
 
 def _log_lease_lost(delivery: Delivery, **_: Any) -> None:
-    log.warning("Lease lost: %s", delivery, extra=get_log_fields("lease_lost", delivery))
+    log.warning(
+        "Lease lost. %s",
+        describe_event("may run again", delivery),
+        extra=get_log_fields("lease_lost", delivery),
+    )
 
 
 def _log_worker_started(worker_id: str, queues: tuple[str, ...], **_: Any) -> None:
@@ -311,10 +339,8 @@ def log_interrupted(running: Sequence[InterruptedMessage]) -> None:
         else:
             outcome = "releasing it without counting the delivery as an attempt"
         log.warning(
-            "Message interrupted after %.1f s: %s in queue %r; %s",
-            seconds,
-            delivery,
-            delivery.queue,
+            "%s; %s",
+            describe_event(f"interrupted after {seconds:.1f} s", delivery),
             outcome,
             extra=get_log_fields("message_interrupted", delivery, duration_seconds=seconds),
         )

@@ -40,6 +40,8 @@ class WorkerOptions:
     """The address of the health probe server, as "port" or "host:port"."""
     unsafe_server: bool = False
     verbosity: int = 1
+    no_color: bool = False
+    force_color: bool = False
     reload: bool = False
     terminal: str = ""
     """The path of the terminal on the supervisor's standard input, if any."""
@@ -54,7 +56,7 @@ class WorkerOptions:
         # After a rollback, the process may be of a release that rejects options it doesn't know.
         # So the schedules are sent separately, and the newer options only if they are set.
         del values["schedules"]
-        for name in ("is_isolated", "reload", "terminal"):
+        for name in ("force_color", "is_isolated", "no_color", "reload", "terminal"):
             if not values[name]:
                 del values[name]
         return json.dumps(values)

@@ -84,10 +84,11 @@ MAX_HANDOVER_SECONDS = 300.0
 def run(options_json: str, commands: FileIO, *, report_to: int, board_fd: int = NO_FILE) -> int:
     """Run a worker process until it is stopped, and return the exit code."""
     options = WorkerOptions.from_json(options_json)
-    configure_logging(options.verbosity)
+    configure_logging(options)
     debugging.install(options.terminal)
     registry.discover()
     _import_optional_modules()
+    _install_attempt_lines(options)
     if options.conn_max_age is not None:
         set_conn_max_age(float(options.conn_max_age))
     try:
@@ -511,3 +512,10 @@ def _import_optional_modules() -> None:
             connections.create_connection(alias).ops.compiler("SQLCompiler")
     if apps.is_installed("groupqueue.outbox"):
         from groupqueue.worker import outbox_modules  # noqa: F401, PLC0415 - optional app
+
+
+def _install_attempt_lines(options: WorkerOptions) -> None:
+    if conf.is_debug():
+        from groupqueue.worker import attempt_lines  # noqa: PLC0415 - only for development
+
+        attempt_lines.install(options)

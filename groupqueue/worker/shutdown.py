@@ -15,6 +15,7 @@ import contextlib
 import logging
 import math
 import os
+import sys
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -183,7 +184,7 @@ class Shutdown:
                 SessionTerminator(self._table.board, self._worker_id).wait()
         # Close the logs after the last step that may log, but before killing the subprocesses,
         # because a log handler may write to a subprocess.
-        log_thread.call(logging.shutdown)
+        log_thread.call(_close_output)
         if self.is_orphaned:
             system.kill_tagged(self.tag, is_own=True)
         os._exit(self.exit_code)
@@ -316,6 +317,12 @@ class Shutdown:
                 "reason": self._dispatcher.stop_reason,
             }
         )
+
+
+def _close_output() -> None:
+    logging.shutdown()
+    with contextlib.suppress(AttributeError, OSError, ValueError):  # It is missing or closed.
+        sys.stdout.flush()  # A handler may have printed part of a line.
 
 
 def _get_lease_id(owned: OwnedLease) -> LeaseId:

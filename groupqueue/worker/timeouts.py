@@ -12,7 +12,7 @@ from types import FrameType
 
 from groupqueue import integrations
 from groupqueue.core import calls
-from groupqueue.core.display_names import split_label
+from groupqueue.core.display_names import TASK_TOPICS, split_label
 from groupqueue.core.messages import get_group_name
 from groupqueue.core.settlements import format_details
 from groupqueue.core.text_formatting import format_error
@@ -58,7 +58,7 @@ def report(
         "queue": queue,
     }
     log.error(
-        "Handler timed out: %s; %s",
+        "Task %s; %s" if topic in TASK_TOPICS else "Handler timed out: %s; %s",
         error,
         next_step,
         exc_info=error,

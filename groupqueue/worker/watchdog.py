@@ -254,7 +254,7 @@ class Watchdog(PeriodicThread):
             next_step = f"cancelling it unless it ends within {GRACE_SECONDS:g} s"
         else:
             frames = timeouts.get_thread_stack(call.thread)
-            next_step = "restarting the process after giving the other handlers time to finish"
+            next_step = "restarting the process after giving other calls time to finish"
         entries = [self._table.board.read(owned.offset) for owned in call.leases]
         # The board names a lease's first message, but with --batch a later one may be running.
         entries[0] = entries[0]._replace(message_id=call.deliveries[0].id)

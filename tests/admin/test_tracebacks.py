@@ -18,6 +18,7 @@ ERROR = "KeyError: 1"
 WORKER = frame("/env/groupqueue/tasks/running.py", "run") + frame("/env/django/tasks/base.py", "f")
 TASK = frame("/srv/groupqueue/shop/tasks.py", "run")
 OTHER = frame("/srv/shop/tools.py", "wrapper")
+CODEC = frame("/env/groupqueue/core/codec.py", "encode") + frame("/lib/json/encoder.py", "encode")
 CAUSE = f"{START}{OTHER}{TASK}OSError\n\nThis caused:\n\n"
 
 
@@ -43,7 +44,10 @@ def test_traceback_starts_at_the_task(full: str, short: str, margin: str, separa
     assert [(block.text, block.is_closed) for block in blocks] == [(short, False), (full, True)]
 
 
-@pytest.mark.parametrize("text", [START + WORKER + ERROR, START + TASK + ERROR, "(hidden)"])
+@pytest.mark.parametrize(
+    "text",
+    [START + WORKER + ERROR, START + WORKER + CODEC + ERROR, START + TASK + ERROR, "(hidden)"],
+)
 def test_traceback_with_nothing_to_hide_is_shown_once(text: str) -> None:
     [block] = traceback_blocks(text, "shop.tasks.run", block_id="id", caption="")
 

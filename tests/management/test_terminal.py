@@ -17,8 +17,8 @@ from groupqueue.common.time_formats import format_duration
 from groupqueue.core import calls
 from groupqueue.management.base import Output
 from groupqueue.management.commands.group_queues import SUBCOMMANDS, Command
-from groupqueue.management.commands.run_group_workers import format_banner
 from groupqueue.management.output import printable, table
+from groupqueue.management.worker_banner import format_banner
 from groupqueue.worker.options import WorkerOptions
 from support.servers import free_port
 from tests.management.conftest import QueueHelper, dump_keys, run_cli, type_input

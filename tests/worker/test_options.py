@@ -172,16 +172,16 @@ def test_leases_that_are_given_back_do_not_use_up_their_share() -> None:
 def test_worker_prints_banner_and_summary(harness: WorkerHarness, default_server: Server) -> None:
     harness.publish_numbered("note", ["g1", "g2"], 2)
     harness.publish("steer", "g3", error="reject")
-    options = ("--burst", "--processes", 2, "--concurrency", 3)
+    options = ("--burst", "--processes", 2, "--concurrency", 3, "--verbosity", 2)
     worker = harness.start_worker(*options, queues=[harness.queue, harness.queue])
 
     assert worker.wait() == 0
 
-    assert "2 processes, each handling 3 messages at once" in worker.printed
+    assert re.search("2 processes, each running 3 (tasks|messages) at a time", worker.printed)
     address = f"redis://127.0.0.1:{default_server.port}/0"
     line = f"queue    {harness.queue} at {address}, visibility timeout 6 s"
     assert worker.printed.count(line) == 1
-    assert "handler  note: tests.worker.project.handlers.note" in worker.printed
+    assert re.search("handler  note +tests.worker.project.handlers.note", worker.printed)
     assert "stop with Ctrl-C or SIGTERM" in worker.printed
     assert "groupqueue: 4 processed, 1 failed, 0 restarts in" in worker.printed
 

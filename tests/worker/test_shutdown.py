@@ -239,7 +239,7 @@ def test_at_most_20_interrupted_messages_are_logged_individually(harness: Worker
 
     assert worker.wait() == 0
     logged = re.findall(
-        r"interrupted after .* s: <.*'gate.async' (\w+) in group '(.*?)',.*; releasing",
+        r"interrupted after .* s: gate.async (\w+) in group '(.*?)',.*; releasing",
         worker.log,
     )
     assert len(logged) == 20

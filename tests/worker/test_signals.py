@@ -77,7 +77,7 @@ def test_failure_log_names_the_queue_and_says_whether_the_message_will_be_retrie
     delay_seconds = live_harness.traces.wait_for("message_failed", group=group)[0].retry_seconds
     next_steps = (f"; next attempt in {delay_seconds:.1f} s", "; not retrying")
     for number, (line, next_step) in enumerate(zip(failures, next_steps, strict=True), 1):
-        assert f"attempt {number}> in queue {live_harness.queue!r}" in line
+        assert f"attempt {number}, queue {live_harness.queue!r}" in line
         assert next_step in line
 
 

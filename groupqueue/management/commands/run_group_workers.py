@@ -7,30 +7,29 @@ import logging
 import math
 import re
 import sys
-from collections.abc import Callable, Mapping
+import time
+from collections.abc import Callable
+from functools import partial
 from typing import Any, NoReturn
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser, OutputWrapper
 
-from groupqueue import __version__, conf, handlers
+from groupqueue import conf, handlers
 from groupqueue.common.os_signals import handle_signals, handle_signals_until_exit
-from groupqueue.core.keys import shard_prefix
 from groupqueue.core.messages import MAX_BATCH
 from groupqueue.core.text_formatting import printable
 from groupqueue.core.validators import MAX_SECONDS
 from groupqueue.exceptions import GroupQueueError
-from groupqueue.handlers import Handler
 from groupqueue.management import arguments
+from groupqueue.management.blocked_work import BlockedWorkReporter, Notice
 from groupqueue.management.output import (
     escape_for_stream,
     escaped_errors,
     pluralize,
     redirect_to_devnull,
 )
-from groupqueue.periodic import describe_schedules
-from groupqueue.registry import tasks as task_registry
-from groupqueue.transport.connections import location
-from groupqueue.worker import child
+from groupqueue.management.worker_banner import format_banner
+from groupqueue.worker import child, console
 from groupqueue.worker.logs import configure_logging, is_routed_by_project, log
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 from groupqueue.worker.supervisor import autoreload, probes
@@ -200,7 +199,7 @@ class Command(BaseCommand):
         self._run(options, use_reloader=values["reload"])
 
     def _run(self, options: WorkerOptions, *, use_reloader: bool) -> None:
-        configure_logging(options.verbosity)
+        configure_logging(options)
         supervisor = Supervisor(options, self._entry_point)
         listener = None
         if options.http:
@@ -210,16 +209,25 @@ class Command(BaseCommand):
                 raise CommandError(f"argument --http: {options.http}: {error.strerror}") from error
         if use_reloader:
             autoreload.watch(supervisor.request_reload)
+        reporter = BlockedWorkReporter(
+            options.queues, partial(self._write_notice, options), keep_watching=conf.is_debug()
+        )
+
+        def announce() -> None:
+            if options.verbosity:
+                self._write(options, format_banner(options, self._handlers), self.stdout)
+                reporter.start()
+
         try:
             for warning in check_servers(options):
                 self._write(options, warning, self.stderr, self.style.WARNING)
-            summary = supervisor.run(
-                lambda: self._write(options, format_banner(options, self._handlers), self.stdout)
-            )
+            summary = supervisor.run(announce)
         except UnsafeServer as error:
             raise CommandError(f"{error} ({UNSAFE_SERVER_HINT})") from error
         except GroupQueueError as error:
             raise CommandError(str(error)) from error
+        finally:
+            reporter.stop()
         self._write(options, format_summary(summary), self.stdout)
         if summary.should_reload:
             if listener:
@@ -229,6 +237,15 @@ class Command(BaseCommand):
             raise CommandError(
                 "A worker process crashed and was not restarted. See the worker log for details."
             )
+
+    def _write_notice(self, options: WorkerOptions, notice: Notice) -> None:
+        def decorate(text: str) -> str:
+            line, advice = text.split("\n")
+            clock = console.format_clock(time.time())
+            return f"{clock}{self.style.WARNING(line)}\n{console.INDENT}{advice}"
+
+        text = f"{printable(notice.text)}\n{notice.advice} {printable(notice.command)}"
+        self._write(options, text, self.stdout, decorate)
 
     def _write(
         self,
@@ -268,38 +285,6 @@ def _build_options(values: dict[str, Any]) -> WorkerOptions:
     for queue in queues:
         ClaimShares(options, conf.get_config(queue))
     return options
-
-
-def format_banner(options: WorkerOptions, registered: Mapping[str, Handler[Any]]) -> str:
-    """Return the text that the worker prints at startup."""
-    lines = [
-        f"groupqueue {__version__}: {pluralize(options.processes, 'process')}, "
-        f"each handling {pluralize(options.concurrency, 'message')} at once"
-    ]
-    for queue in options.queues:
-        config = conf.get_config(queue)
-        seconds = options.visibility_for(config)
-        # The prefix identifies the project when several share a database.
-        keys = "" if config.prefix == shard_prefix(queue) else f" under {config.prefix}"
-        if (shards := config.shards.layout.in_use) > 1:
-            keys += f", {shards} shards"
-        lines.append(
-            f"  queue    {queue} at {location(queue)}{keys}, visibility timeout {seconds:g} s"
-        )
-    if options.http:
-        lines.append(f"  http     /healthz, /readyz and /metrics at {options.http}")
-    lines += [
-        f"  handler  {topic}: {handler.where}" for topic, handler in sorted(registered.items())
-    ]
-    if count := task_registry.count():
-        lines.append(f"  tasks    {count:,}")
-    schedules = describe_schedules(options.queues)
-    lines += [f"  schedule {topic}: {text}" for topic, text in sorted(schedules.items())]
-    if not registered:
-        lines.append("  no handlers: no installed app has a handlers.py or tasks.py with @handler")
-    second = "Ctrl-C" if options.ignore_repeated_sigterm else "signal"
-    lines.append(f"  stop with Ctrl-C or SIGTERM; a second {second} forces an immediate exit")
-    return "\n".join(map(printable, lines))
 
 
 def format_summary(summary: Summary) -> str:

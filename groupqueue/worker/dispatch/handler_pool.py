@@ -15,8 +15,9 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from queue import Empty, SimpleQueue
 
+from groupqueue import signals
 from groupqueue.common.os_signals import restore_signal_handlers
-from groupqueue.worker.call import CallResult, HandlerCall
+from groupqueue.worker.call import CallResult, HandlerCall, call_ended
 from groupqueue.worker.dispatch.prefetch import Prefetch
 from groupqueue.worker.execution import executor, stray_loops
 from groupqueue.worker.execution.context_variables import fresh_context, run_in_startup_context
@@ -166,6 +167,8 @@ class HandlerPool:
     def _finish(self, call: HandlerCall, result: CallResult) -> HandlerCall | None:
         """Apply a result, and return the next call of the same lease, if any."""
         try:
+            if call_ended.receivers:
+                signals.send(call_ended, None, call=call, result=result)
             if following := finish_call(self._table, call, result, is_stopping=self.is_stopping):
                 return following
         except BaseException as error:

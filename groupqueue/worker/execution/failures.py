@@ -51,7 +51,7 @@ from groupqueue.handlers import Handler
 from groupqueue.worker import blame, known_tasks
 from groupqueue.worker.call import CallResult, HandlerCall
 from groupqueue.worker.execution.project_frames import find_project_frame
-from groupqueue.worker.logs import get_log_fields
+from groupqueue.worker.logs import describe_event, get_log_fields
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -242,9 +242,8 @@ def _decline(
     if len(call.leases) > 1 or not _is_cause_known(call, error, finished):
         return CallResult(finished, seconds, _split(call, error, settlement), error)
     log.info(
-        "Message declined: %s in queue %r raised the expected error %s",
-        blamed,
-        blamed.queue,
+        "%s; it raised the expected error %s",
+        describe_event("declined", blamed),
         type(error).__name__,
         extra=get_log_fields("message_declined", blamed),
     )

@@ -116,7 +116,7 @@ class Reaper:
         if omitted:
             descriptions.append(f"and {omitted} more")
         log.warning(
-            "Dead worker %s was running %s",
+            "Worker %s ended while running %s",
             worker_id,
             ", ".join(descriptions),
             extra={"action": "calls_crashed", "groups": groups},

@@ -40,6 +40,7 @@ from groupqueue.tasks.compat import (
 )
 from groupqueue.tasks.serialization import deserialize_task
 from groupqueue.tasks.stored_results import build_result, encode_return_value
+from groupqueue.worker.console import reported_task_id
 
 MAX_SHARED_RESULT_BYTES = 4096
 """The largest return value that a settlement carries if its lease has several messages."""
@@ -164,6 +165,7 @@ class Attempt:
             self._send(task_finished, sender, self._result.task)
         else:  # Django's own receiver only logs the status.
             object.__setattr__(self._result, "status", TaskResultStatus.SUCCESSFUL)
+            reported_task_id.set(self._delivery.id)
             signals.send(task_finished, sender, task_result=self._result)
 
     def fail(self, error: BaseException, state: TaskState, unrecorded: Unrecorded) -> bool:
@@ -314,6 +316,7 @@ class Attempt:
         if len(self._entries) >= MAX_ENTRIES:
             dropped_attempts = delivery.deliveries - result.attempts
             result.worker_ids[:0] = ["unknown"] * dropped_attempts  # Django counts these ids.
+        reported_task_id.set(delivery.id)
         signals.send(signal, sender, task_result=result)
         return result
 

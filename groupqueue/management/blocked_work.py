@@ -1,0 +1,249 @@
+"""Tell a worker's terminal which work is blocked, and which command continues it.
+
+A group is *blocked* if it is halted or paused, or if its first message is waiting for a retry.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
+
+from groupqueue.actions.declared_tasks import is_declared_task
+from groupqueue.actions.problems.wording import format_name, format_reason
+from groupqueue.common.service_threads import try_start
+from groupqueue.common.time_formats import format_duration
+from groupqueue.common.trace_suppression import suppress_tracing
+from groupqueue.core.command_lines import format_command_line
+from groupqueue.core.display_names import abbreviate_group
+from groupqueue.core.inspection.snapshot import GroupView, Snapshot
+from groupqueue.core.inspection.snapshot_merging import read_snapshot
+from groupqueue.exceptions import GroupQueueError
+from groupqueue.management.output import pluralize
+from groupqueue.queues import PartialQueue, get_queue
+
+POLL_SECONDS = 2.0
+LONG_RETRY_SECONDS = 30.0
+# How long an exiting worker waits for a read that has begun.
+EXIT_WAIT_SECONDS = 0.5
+MAX_READ = 200
+MAX_LISTED = 3
+"""The most groups or paused tasks of one kind that a report names."""
+MAX_REMEMBERED = 10_000
+
+
+class Notice(NamedTuple):
+    """What is blocked, and what to do about it."""
+
+    text: str
+    advice: str
+    command: str
+
+
+class BlockedWorkReporter:
+    """Reports blocked work once, in a thread, and with `keep_watching` also the calls that join it.
+
+    Args:
+        queues: The names of the worker's queues.
+        write: Prints a notice.
+        keep_watching: Whether to keep reading the queues.
+    """
+
+    def __init__(
+        self, queues: Sequence[str], write: Callable[[Notice], None], *, keep_watching: bool
+    ) -> None:
+        self._watchers = [QueueWatcher(queue) for queue in queues]
+        self._write = write
+        self._keep_watching = keep_watching
+        self._is_stopping = threading.Event()
+        self._is_closed = False
+        self._thread: threading.Thread | None = None
+
+    def start(self) -> None:
+        """Start reading, without waiting for Redis."""
+        thread = threading.Thread(target=self._run, name="groupqueue-blocked-work", daemon=True)
+        self._thread = try_start(thread)
+
+    def stop(self) -> None:
+        """Stop reading. Nothing is written afterwards."""
+        self._is_stopping.set()
+        if self._thread:
+            self._thread.join(EXIT_WAIT_SECONDS)
+        self._is_closed = True
+
+    def _run(self) -> None:
+        while True:
+            for watcher in self._watchers:
+                # The worker's processes report an unavailable server.
+                with contextlib.suppress(GroupQueueError), suppress_tracing():
+                    for notice in watcher.read():
+                        if not self._is_closed:
+                            self._write(notice)
+            if not self._keep_watching or self._is_stopping.wait(POLL_SECONDS):
+                return
+
+
+class QueueWatcher:
+    """Finds what is blocked in one queue, with one call per shard if nothing has changed."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._has_read = False
+        self._waiting: dict[tuple[str, ...], int] = {}
+        """How many messages or groups were last seen waiting for each obstacle."""
+
+    def read(self) -> list[Notice]:
+        """Return all that is blocked the first time, and afterwards only what has grown."""
+        queue = get_queue(self._name, fail_fast=True).partial()
+        flow = read_snapshot(queue.shards, MAX_READ, queue.skipped, count_halted=False)
+        snapshot = queue.run(flow)
+        if len(self._waiting) > MAX_REMEMBERED:
+            self._waiting.clear()
+
+        notices = list(self._check_controls(snapshot))
+        # A call that waits behind a retry is worth mentioning sooner than the retry itself.
+        min_seconds = POLL_SECONDS if self._has_read else LONG_RETRY_SECONDS
+        due_after = snapshot.taken_at + datetime.timedelta(seconds=min_seconds)
+        retrying = [view for view in snapshot.parked if _is_retried_after(view, due_after)]
+        blocked = [*snapshot.held, *retrying]
+        for state in ("halted", "paused", "parked"):
+            views = [view for view in blocked if view.state == state]
+            if self._has_read:
+                notices += self._check_joined(queue, snapshot, views)
+            else:
+                notices += self._list_groups(snapshot, views)
+        self._has_read = True
+        return notices
+
+    def _check_controls(self, snapshot: Snapshot) -> Iterator[Notice]:
+        """Report a stopped queue and paused tasks."""
+        if snapshot.stopped_since:
+            count = sum(tier.messages for tier in snapshot.tiers)
+            if self._has_grown(("stopped", str(snapshot.stopped_since)), count):
+                text = f"Queue {self._name} is stopped{_format_note(snapshot.stopped_reason)}."
+                text += _format_waiting(count, "task")
+                yield Notice(text, "To start it:", self._format_command("start"))
+        pauses = [
+            pause
+            for pause in snapshot.paused_topics
+            if self._has_grown(("topic", pause.topic, str(pause.since)), pause.groups)
+        ]
+        for pause in pauses[:MAX_LISTED]:
+            kind = "Task" if is_declared_task(pause.topic) else "Topic"
+            text = f"{kind} {format_name(pause.topic)} is paused{_format_note(pause.reason)}."
+            text += _format_waiting(pause.groups, "group")
+            yield Notice(text, "To resume it:", self._format_command("resume-topic", pause.topic))
+        if len(pauses) > MAX_LISTED:
+            text = f"{len(pauses) - MAX_LISTED} more paused tasks or topics."
+            yield Notice(text, "To list them:", self._format_command("stats"))
+
+    def _list_groups(self, snapshot: Snapshot, views: list[GroupView]) -> Iterator[Notice]:
+        """Report groups that are blocked in the same way, starting with the largest."""
+        views.sort(key=lambda view: -view.depth)
+        for view in views:
+            self._waiting[_get_key(view)] = _count_waiting(view)
+        for view in views[:MAX_LISTED]:
+            yield self._describe_group(view, snapshot.taken_at)
+        if len(views) > MAX_LISTED:
+            yield self._describe_others(snapshot, views)
+
+    def _check_joined(
+        self, queue: PartialQueue, snapshot: Snapshot, views: list[GroupView]
+    ) -> Iterator[Notice]:
+        """Report the groups that calls have joined, of those that are blocked in the same way."""
+        grown = []
+        for view in views:
+            is_known = _get_key(view) in self._waiting
+            if self._has_grown(_get_key(view), _count_waiting(view)) and _count_waiting(view):
+                grown.append((view, is_known))
+        reported = []
+        for view, is_known in grown[:MAX_LISTED]:
+            page = queue.peek(view.group, start=view.depth - 1, limit=1)
+            if not page.messages:
+                continue
+            last = page.messages[0]
+            # The worker has just reported the halt, and that the group's later messages wait.
+            is_new_halt = view.state == "halted" and not is_known
+            if is_new_halt and view.held_since and last.published_at < view.held_since:
+                continue
+            notice = self._describe_group(view, snapshot.taken_at)
+            name = format_name(last.name or last.id)
+            reported.append(notice._replace(text=f"{name} is waiting. {notice.text}"))
+        yield from reported
+        if reported and len(grown) > MAX_LISTED:
+            yield self._describe_others(snapshot, views, named=len(reported))
+
+    def _has_grown(self, key: tuple[str, ...], count: int) -> bool:
+        """Record how many are waiting, and return whether the obstacle is new or has more."""
+        previous = self._waiting.get(key, -1)
+        self._waiting[key] = count
+        return count > previous
+
+    def _describe_group(self, view: GroupView, now: datetime.datetime) -> Notice:
+        group = f"Group {format_name(abbreviate_group(view.group, view.name))}"
+        name = format_name(view.name or view.head_id)
+        noun = "task" if is_declared_task(view.name) or not view.name else "message"
+        error = _format_note(view.last_error)
+        if view.state == "paused":
+            text = f"{group} is paused{_format_note(view.held_reason)}."
+            text += _format_waiting(view.depth, noun)
+            return Notice(text, "To resume it:", self._format_command("resume", view.group))
+
+        is_ungrouped = view.group == view.head_id
+        if view.state == "halted":
+            age = format_duration((now - (view.held_since or now)).total_seconds())
+            text = f"{name} failed {age} ago{error}"
+            text = f"{text} and is halted." if is_ungrouped else f"{group} is halted: {text}."
+            advice = "Fix the cause, then retry it:"
+        else:
+            delay = format_duration(((view.due_at or now) - now).total_seconds())
+            text = f"{name} failed{error} and will be retried in {delay}."
+            text = text if is_ungrouped else f"{group} is blocked: {text}"
+            advice = "To retry it now:"
+        text += _format_waiting(_count_waiting(view), f"later {noun}")
+        return Notice(text, advice, self._format_command("retry", view.group))
+
+    def _describe_others(
+        self, snapshot: Snapshot, views: list[GroupView], named: int = MAX_LISTED
+    ) -> Notice:
+        state = views[0].state
+        is_cut_off = len(snapshot.parked if state == "parked" else snapshot.held) >= MAX_READ
+        others = len(views) - named
+        count = pluralize(others, "more group")
+        subject = f"At least {count}" if is_cut_off else count
+        subject += " is" if others == 1 else " are"
+        if state == "paused":
+            command = self._format_command("groups --state held")
+            return Notice(f"{subject} paused.", "To list them:", command)
+        condition = "halted" if state == "halted" else "waiting for a retry"
+        return Notice(f"{subject} {condition}.", "To see why:", self._format_command("errors"))
+
+    def _format_command(self, subcommand: str, name: str = "") -> str:
+        return format_command_line(self._name, subcommand, name)
+
+
+def _is_retried_after(view: GroupView, moment: datetime.datetime) -> bool:
+    is_retrying = view.state == "parked" and bool(view.last_error) and not view.paused_topic
+    return is_retrying and view.due_at is not None and view.due_at > moment
+
+
+def _get_key(view: GroupView) -> tuple[str, ...]:
+    """Identify what blocks a group. It stays the same across a message's retries."""
+    if view.held_since:
+        return view.state, view.group, str(view.held_since)
+    return view.state, view.group, view.head_id
+
+
+def _count_waiting(view: GroupView) -> int:
+    """Count a group's messages, except for one that has failed."""
+    return view.depth if view.state == "paused" else max(0, view.depth - 1)
+
+
+def _format_note(text: str) -> str:
+    return f" ({format_reason(text)})" if text else ""
+
+
+def _format_waiting(count: int, noun: str) -> str:
+    return f" {pluralize(count, noun)} {'waits' if count == 1 else 'wait'}." if count else ""

@@ -1,0 +1,82 @@
+"""Tests for the report of blocked work that a worker prints at its start."""
+
+from __future__ import annotations
+
+import threading
+from typing import Any
+
+import pytest
+
+from groupqueue import get_queue, publish
+from groupqueue.exceptions import ServerUnavailable
+from groupqueue.management.blocked_work import MAX_LISTED, BlockedWorkReporter, Notice, QueueWatcher
+from tests.worker.harness import WorkerHarness
+
+
+@pytest.fixture
+def harness(default_server: Any, tmp_path: Any, settings: Any) -> Any:
+    harness = WorkerHarness(default_server.url, tmp_path, settings)
+    yield harness
+    harness.close()
+
+
+def get_subcommands(notices: list[Notice]) -> list[str]:
+    return [notice.command.partition("group_queues ")[2].split()[0] for notice in notices]
+
+
+def test_healthy_queue_has_nothing_to_report(harness: WorkerHarness) -> None:
+    harness.publish("note")
+    publish("note", {}, group="later", queue=harness.queue, delay=3600, on_commit=False)
+
+    assert QueueWatcher(harness.queue).read() == []
+
+
+def test_controls_are_reported_again_only_when_more_waits(harness: WorkerHarness) -> None:
+    queue = get_queue(harness.queue)
+    queue.stop("Maintenance")
+    queue.pause_topic("note")
+    queue.pause("g", "\x1b[2J")
+    watcher = QueueWatcher(harness.queue)
+
+    notices = watcher.read()
+
+    assert get_subcommands(notices) == ["start", "resume-topic", "resume"]
+    assert all(notice.text.isprintable() for notice in notices)
+    assert watcher.read() == []
+    harness.publish("fail", "g")
+    assert get_subcommands(watcher.read()) == ["start", "resume"]
+    assert watcher.read() == []
+
+
+def test_many_groups_are_counted(harness: WorkerHarness) -> None:
+    for number in range(10):
+        get_queue(harness.queue).pause(f"g{number}")
+    harness.publish("note", "g7")
+
+    first, *_, last = notices = QueueWatcher(harness.queue).read()
+
+    assert len(notices) == MAX_LISTED + 1
+    assert "g7" in first.text
+    assert last.text == "7 more groups are paused."
+
+
+def test_slow_or_failing_read_holds_nothing_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    may_continue = threading.Event()
+
+    def read(watcher: QueueWatcher) -> list[Notice]:
+        may_continue.wait()
+        if watcher._name == "down":
+            raise ServerUnavailable("down")
+        return [Notice("too late", "", "")]
+
+    monkeypatch.setattr(QueueWatcher, "read", read)
+    written: list[Notice] = []
+    reporter = BlockedWorkReporter(["down", "slow"], written.append, keep_watching=True)
+
+    reporter.start()
+    reporter.stop()
+
+    may_continue.set()
+    assert reporter._thread
+    reporter._thread.join()
+    assert written == []

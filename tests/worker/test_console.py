@@ -1,0 +1,301 @@
+"""Tests for what a developer sees in a worker's terminal, with the README's settings."""
+
+from __future__ import annotations
+
+import re
+import uuid
+from collections.abc import Iterator
+
+import pytest
+
+from support.servers import Server
+from tests.docs.project import ROOT, Project
+from tests.markdown import Block
+from tests.worker.harness import Worker
+
+SETTINGS = """# mysite/settings.py, at the end
+DEBUG = {debug}
+DATABASES["default"]["NAME"] = BASE_DIR / "db.sqlite3"
+GROUPQUEUE["default"] |= {{"CONNECTION": {url!r}, "PREFIX": {prefix!r}}}
+GROUPQUEUE["mail"] = GROUPQUEUE["default"] | {{"PREFIX": {prefix!r} + "-mail"}}
+"""
+TASKS = """# shop/tasks.py
+import time
+from django.conf import settings
+from groupqueue import Snooze
+from groupqueue.tasks import task
+
+def check():
+    if not (settings.BASE_DIR / "fixed").exists():
+        raise ValueError("card declined")
+
+@task(group="order-{number}", max_attempts=2, backoff=(0.01, 0.01))
+def charge(number, secret=""):
+    check()
+
+@task(group="order-{number}")
+def ship(number): ...
+
+@task(group="Ada's mail", queue_name="mail", max_attempts=1)
+async def send(must_check):
+    if must_check:
+        check()
+
+@task(max_attempts=1)
+def export():
+    check()
+
+@task(group="order-{number}", backoff=(3600, 3600))
+def refund(number):
+    check()
+
+@task(concurrency=3, on_error={KeyError: "fail"})
+def look_up():
+    raise KeyError
+
+@task(retry_for="1h", backoff=(3600, 3600))
+def sync():
+    check()
+
+@task(backoff=(3600, 3600))
+def connect():
+    raise ConnectionRefusedError
+
+@task(coalesce=True)
+def poll():
+    raise Snooze(3600)
+
+@task(group="slow", timeout=0.5, on_error={"groupqueue.HandlerTimeout": {"max_attempts": 1}})
+def hang():
+    print("a whole line")
+    print("part of a line", end="")
+    time.sleep(3600)
+"""
+HANDLERS = """# shop/handlers.py
+from groupqueue import handler
+from shop.tasks import check
+
+@handler("orders.paid", max_attempts=1)
+def order_paid(delivery):
+    if delivery.payload:
+        check()
+"""
+COMMAND = re.compile(r"python -m django group_queues .*")
+OUTCOME = re.compile(
+    r"^\d\d:\d\d:\d\d  (?:(?:default|mail) +)?(\S+)  +(.+?)  +(\w+(?: out)?) ", re.M
+)
+
+
+class Site:
+    """A project, and the workers that run in it."""
+
+    def __init__(self, project: Project, url: str) -> None:
+        self.project = project
+        self._url = url
+        self._workers: list[Worker] = []
+
+    def create(self, *, debug: bool = True) -> None:
+        self.project.create_from_manual()
+        settings = SETTINGS.format(debug=debug, url=self._url, prefix=uuid.uuid4().hex)
+        self.project.write(*(Block("python", text) for text in (settings, TASKS, HANDLERS)))
+        self.project.run("django-admin migrate")
+
+    def call(self, code: str) -> None:
+        self.project.shell(f"from groupqueue import *; from shop.tasks import *; {code}")
+
+    def fix(self) -> None:
+        (self.project.directory / "fixed").touch()
+
+    def start(self, *options: object, launcher: tuple[str, ...] = ()) -> Worker:
+        environment = {
+            "DJANGO_SETTINGS_MODULE": "mysite.settings",
+            "PYTHONPATH": f"{self.project.directory}:{ROOT}",
+        }
+        self._workers.append(Worker(options, environment, launcher=launcher))
+        return self._workers[-1]
+
+    def burst(self, *options: object) -> Worker:
+        worker = self.start("--burst", *options)
+        assert worker.wait() == 0
+        return worker
+
+    def close(self) -> None:
+        for worker in self._workers:
+            worker.request_stop()
+            worker.close()
+            print(worker.printed, worker.log)  # noqa: T201 - pytest shows it on failure
+
+
+@pytest.fixture
+def project(tmp_path) -> Project:
+    return Project(tmp_path)
+
+
+@pytest.fixture
+def site(project: Project, default_server: Server) -> Iterator[Site]:
+    site = Site(project, default_server.url)
+    yield site
+    site.close()
+
+
+def find_outcomes(log: str, group: str) -> list[tuple[str, str]]:
+    rows = OUTCOME.findall(log)
+    return [(name.rpartition(".")[2], outcome) for name, shown, outcome in rows if shown == group]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_restarted", [False, True], ids=["running", "restarted"])
+def test_printed_commands_finish_the_halted_groups(site: Site, *, is_restarted: bool) -> None:
+    site.create()
+    site.call(
+        "charge.enqueue(17, 'hunter2'); ship.enqueue(17); send.enqueue(True); send.enqueue(False);"
+        " publish('orders.paid', 1, group='-1'); publish('orders.paid', 0, group='-1')"
+    )
+    worker = site.start("--processes", 2)
+    shown = worker.wait_for_logged("group_queues retry", times=3)
+    assert shown.count("Later tasks in this group wait") == 2
+    assert "attempt 1 of 2, retrying" in shown
+    if is_restarted:
+        worker.stop()
+        worker = site.start("--processes", 2)
+        worker.wait_for_printed("retry --queue=mail")  # The last queue.
+        shown = worker.stop().printed
+        assert shown.count("is halted") == shown.count("ValueError: card declined") == 3
+        assert shown.count("1 later task waits") == 2
+        worker = site.start("--processes", 2)
+    else:
+        shown = worker.wait_for_logged("restart the worker first", times=3)
+
+    site.fix()
+    for command in COMMAND.findall(shown):
+        site.project.run(command)
+
+    worker.wait_for_logged("succeeded", times=6)
+    worker.stop()
+    assert {("charge", "succeeded"), ("ship", "succeeded")} <= {
+        *find_outcomes(worker.log, "order-17")
+    }
+    assert find_outcomes(worker.log, "Ada's mail").count(("send", "succeeded")) == 2
+    assert find_outcomes(worker.log, "-1").count(("paid", "succeeded")) == 2
+    assert "hunter2" not in shown + worker.printed + worker.log
+
+
+def test_each_attempt_has_one_line(site: Site) -> None:
+    site.create()
+    site.call(
+        "ship.enqueue(1); charge.enqueue(1); look_up.enqueue(); poll.enqueue(); sync.enqueue();"
+        " connect.enqueue(); refund.enqueue(2); export.enqueue()"
+    )
+    worker = site.start("default")
+    worker.wait_for_logged("restart the worker first", times=2)
+    log = worker.stop().log
+
+    assert find_outcomes(log, "order-1") == [
+        ("ship", "succeeded"),
+        ("charge", "failed"),
+        ("charge", "failed"),
+        ("charge", "halted"),
+    ]
+    assert find_outcomes(log, "(limited)") == [("look_up", "declined")]
+    assert find_outcomes(log, "(coalesced)") == [("poll", "snoozed")]
+    assert re.search(r"refund .* ms  attempt 1 of 12, retrying in \d+ min", log)
+    assert re.search(r"sync .* attempt 1, retrying in", log)
+    assert re.search(r"connect .* attempt 1, retrying in", log)
+    assert "attempt 2 of 2, not retrying: ValueError: card declined" in log
+    first_frames = re.findall(r"^Traceback .*\n.*, in (\w+)$", log, re.M)
+    assert sorted(first_frames) == ["charge", "connect", "export", "refund", "sync"]
+    assert "Task id=" not in log
+    assert "\x1b" not in log
+
+    site.fix()
+    site.project.run(next(command for command in COMMAND.findall(log) if "redrive" in command))
+    assert find_outcomes(site.burst("default").log, "-") == [("export", "succeeded")]
+
+
+@pytest.mark.long
+def test_call_that_joins_blocked_work_is_explained(site: Site) -> None:
+    site.create()
+    site.call("charge.enqueue(1); refund.enqueue(3); get_queue().pause('order-2', 'Fraud check')")
+    worker = site.start("default")
+    worker.wait_for_logged("halted")
+    worker.wait_for_printed("Group order-2 is paused (Fraud check).")
+
+    site.call("ship.enqueue(1); ship.enqueue(2); ship.enqueue(3)")
+
+    worker.wait_for_printed("shop.tasks.ship is waiting. Group order-1 is halted")
+    worker.wait_for_printed("shop.tasks.ship is waiting. Group order-2 is paused")
+    worker.wait_for_printed("shop.tasks.ship is waiting. Group order-3 is blocked")
+    assert worker.stop().printed.count("is waiting") == 3
+
+
+def test_without_debug_only_failures_are_logged(site: Site) -> None:
+    site.create(debug=False)
+    site.call("ship.enqueue(1); send.enqueue(True)")
+
+    worker = site.burst("--force-color")
+
+    assert "ship" not in worker.log
+    assert re.findall(r"^Traceback .*\n.*, in (\w+)$", worker.log, re.M) == ["send"]
+    assert re.search(r"\x1b\[[\d;]+mERROR\x1b\[0m Task 'shop.tasks.send' halted group", worker.log)
+    site.fix()
+    site.project.run(COMMAND.findall(worker.log)[0])
+    assert "1 processed, 0 failed" in site.burst().printed
+
+
+def test_error_trackers_receive_whole_records(site: Site) -> None:
+    site.create()
+    site.project.write(
+        Block(
+            "python",
+            """# shop/handlers.py, at the end
+import logging
+
+def track(record):
+    print("tracked", getattr(record, "action", ""), "executor.py" in (record.exc_text or ""))
+    return True
+
+logging.getLogger("groupqueue.worker").addHandler(tracker := logging.Handler())
+tracker.emit = track
+""",
+        )
+    )
+    site.call("ship.enqueue(1); send.enqueue(True)")
+
+    worker = site.burst()
+
+    assert "tracked group_halted True" in worker.printed
+    assert "tracked message_succeeded" not in worker.printed
+    assert "executor.py" not in worker.log
+
+
+@pytest.mark.long
+def test_printed_text_survives_a_timeout(site: Site) -> None:
+    site.create()
+    site.call("hang.enqueue()")
+
+    worker = site.start(launcher=("env", "-u", "PYTHONUNBUFFERED"))
+
+    worker.wait_for_logged("group_queues retry slow")
+    worker.stop()
+    assert "a whole line\npart of a line" in worker.printed
+    assert find_outcomes(worker.log, "slow") == [("hang", "timed out"), ("hang", "halted")]
+    assert re.findall(r'File ".*, in (\w+)', worker.log) == ["hang"]
+
+
+def test_banner_describes_the_tasks_and_stays_short(site: Site) -> None:
+    site.create()
+
+    banner = re.sub(" +", " ", site.burst("default").printed)
+
+    assert "task shop.tasks.charge group order-{number}\n" in banner
+    assert "task shop.tasks.look_up 3 at a time\n" in banner
+    assert "queue mail (needs another worker)\n" in banner
+    assert "handler orders.paid shop.handlers.order_paid\n" in banner
+    assert "groupqueue.tasks" not in banner
+    assert "group_queues" not in banner
+
+    more = "".join(f"@task(every='1d')\ndef task_{number}(): ...\n" for number in range(290))
+    site.project.write(Block("python", f"# shop/tasks.py, at the end\n{more}"))
+    worker = site.burst("default")
+    assert "300 in shop; 290 scheduled" in worker.printed
+    assert len(worker.printed.splitlines()) < 15
