@@ -11,8 +11,6 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
-from groupqueue.actions.declared_tasks import is_declared_task
-from groupqueue.actions.problems.wording import format_name, format_reason
 from groupqueue.common.service_threads import try_start
 from groupqueue.common.time_formats import format_duration
 from groupqueue.common.trace_suppression import suppress_tracing
@@ -21,8 +19,10 @@ from groupqueue.core.display_names import abbreviate_group
 from groupqueue.core.inspection.snapshot import GroupView, Snapshot
 from groupqueue.core.inspection.snapshot_merging import read_snapshot
 from groupqueue.exceptions import GroupQueueError
-from groupqueue.management.output import pluralize
+from groupqueue.management.output import excerpt, identifier, pluralize
 from groupqueue.queues import PartialQueue, get_queue
+from groupqueue.registry import tasks as task_registry
+from groupqueue.transport import shard_placement  # noqa: F401 - the thread must import nothing
 
 POLL_SECONDS = 2.0
 LONG_RETRY_SECONDS = 30.0
@@ -131,8 +131,8 @@ class QueueWatcher:
             if self._has_grown(("topic", pause.topic, str(pause.since)), pause.groups)
         ]
         for pause in pauses[:MAX_LISTED]:
-            kind = "Task" if is_declared_task(pause.topic) else "Topic"
-            text = f"{kind} {format_name(pause.topic)} is paused{_format_note(pause.reason)}."
+            kind = "Task" if task_registry.is_declared(pause.topic) else "Topic"
+            text = f"{kind} {identifier(pause.topic)} is paused{_format_note(pause.reason)}."
             text += _format_waiting(pause.groups, "group")
             yield Notice(text, "To resume it:", self._format_command("resume-topic", pause.topic))
         if len(pauses) > MAX_LISTED:
@@ -169,7 +169,7 @@ class QueueWatcher:
             if is_new_halt and view.held_since and last.published_at < view.held_since:
                 continue
             notice = self._describe_group(view, snapshot.taken_at)
-            name = format_name(last.name or last.id)
+            name = identifier(last.name or last.id)
             reported.append(notice._replace(text=f"{name} is waiting. {notice.text}"))
         yield from reported
         if reported and len(grown) > MAX_LISTED:
@@ -182,9 +182,9 @@ class QueueWatcher:
         return count > previous
 
     def _describe_group(self, view: GroupView, now: datetime.datetime) -> Notice:
-        group = f"Group {format_name(abbreviate_group(view.group, view.name))}"
-        name = format_name(view.name or view.head_id)
-        noun = "task" if is_declared_task(view.name) or not view.name else "message"
+        group = f"Group {identifier(abbreviate_group(view.group, view.name))}"
+        name = identifier(view.name or view.head_id)
+        noun = "task" if task_registry.is_declared(view.name) or not view.name else "message"
         error = _format_note(view.last_error)
         if view.state == "paused":
             text = f"{group} is paused{_format_note(view.held_reason)}."
@@ -242,7 +242,7 @@ def _count_waiting(view: GroupView) -> int:
 
 
 def _format_note(text: str) -> str:
-    return f" ({format_reason(text)})" if text else ""
+    return f" ({excerpt(text)})" if text else ""
 
 
 def _format_waiting(count: int, noun: str) -> str:

@@ -283,7 +283,7 @@ def make_record(error: Exception, created: float = 0.0) -> logging.LogRecord:
         raise error
     except Exception:
         fields = {"name": "groupqueue.worker", "exc_info": sys.exc_info(), "created": created}
-    record = logging.makeLogRecord(fields)
+    record = logging.makeLogRecord(fields | {"levelno": logging.ERROR})
     log_escaping.escape_record(record)
     return record
 

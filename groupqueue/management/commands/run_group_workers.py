@@ -10,7 +10,7 @@ import sys
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser, OutputWrapper
 
@@ -21,14 +21,12 @@ from groupqueue.core.text_formatting import printable
 from groupqueue.core.validators import MAX_SECONDS
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.management import arguments
-from groupqueue.management.blocked_work import BlockedWorkReporter, Notice
 from groupqueue.management.output import (
     escape_for_stream,
     escaped_errors,
     pluralize,
     redirect_to_devnull,
 )
-from groupqueue.management.worker_banner import format_banner
 from groupqueue.worker import child, console
 from groupqueue.worker.logs import configure_logging, is_routed_by_project, log
 from groupqueue.worker.options import ClaimShares, WorkerOptions
@@ -39,6 +37,9 @@ from groupqueue.worker.supervisor.startup_checks import (
     UnsafeServer,
     check_servers,
 )
+
+if TYPE_CHECKING:
+    from groupqueue.management.blocked_work import Notice
 
 UNSAFE_SERVER_HINT = "use --unsafe-server to start anyway, at the risk of losing messages"
 
@@ -199,6 +200,10 @@ class Command(BaseCommand):
         self._run(options, use_reloader=values["reload"])
 
     def _run(self, options: WorkerOptions, *, use_reloader: bool) -> None:
+        # Worker processes import this module too, and don't need these.
+        from groupqueue.management.blocked_work import BlockedWorkReporter  # noqa: PLC0415
+        from groupqueue.management.worker_banner import format_banner  # noqa: PLC0415
+
         configure_logging(options)
         supervisor = Supervisor(options, self._entry_point)
         listener = None
