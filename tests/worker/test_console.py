@@ -23,6 +23,7 @@ TASKS = """# shop/tasks.py
 import time
 from django.conf import settings
 from groupqueue import Snooze
+from groupqueue.exceptions import TaskCancelled
 from groupqueue.tasks import task
 
 def check():
@@ -65,6 +66,10 @@ def connect():
 def poll():
     raise Snooze(3600)
 
+@task
+def stop():
+    raise TaskCancelled
+
 @task(group="slow", timeout=0.5, on_error={"groupqueue.HandlerTimeout": {"max_attempts": 1}})
 def hang():
     print("a whole line")
@@ -79,6 +84,15 @@ from shop.tasks import check
 def order_paid(delivery):
     if delivery.payload:
         check()
+"""
+MORE_HANDLERS = """# shop/handlers.py, at the end
+from groupqueue import Delivery
+
+@handler("rows", batch=10)
+def rows(deliveries): ...
+
+@handler("count")
+def count(delivery: Delivery[int]): ...
 """
 COMMAND = re.compile(r"python -m django group_queues .*")
 OUTCOME = re.compile(
@@ -228,6 +242,22 @@ def test_call_that_joins_blocked_work_is_explained(site: Site) -> None:
     assert worker.stop().printed.count("is waiting") == 3
 
 
+def test_batches_cancellations_and_invalid_payloads_have_lines(site: Site) -> None:
+    site.create()
+    site.project.write(Block("python", MORE_HANDLERS))
+    site.call(
+        "stop.enqueue(); publish('count', 'many', group='typed');"
+        " [publish('rows', number, group='batch') for number in range(3)]"
+    )
+
+    log = site.burst("default").log
+
+    assert find_outcomes(log, "-") == [("stop", "cancelled")]
+    assert re.search(r"rows +batch +succeeded .* 3 messages", log)
+    assert re.search(r"count +typed +halted .*int", log)
+    assert COMMAND.findall(log) == ["python -m django group_queues retry typed"]
+
+
 def test_without_debug_only_failures_are_logged(site: Site) -> None:
     site.create(debug=False)
     site.call("ship.enqueue(1); send.enqueue(True)")
@@ -294,8 +324,8 @@ def test_banner_describes_the_tasks_and_stays_short(site: Site) -> None:
     assert "groupqueue.tasks" not in banner
     assert "group_queues" not in banner
 
-    more = "".join(f"@task(every='1d')\ndef task_{number}(): ...\n" for number in range(290))
+    more = "".join(f"@task(every='1d')\ndef task_{number}(): ...\n" for number in range(289))
     site.project.write(Block("python", f"# shop/tasks.py, at the end\n{more}"))
     worker = site.burst("default")
-    assert "300 in shop; 290 scheduled" in worker.printed
+    assert "300 in shop; 289 scheduled" in worker.printed
     assert len(worker.printed.splitlines()) < 15
