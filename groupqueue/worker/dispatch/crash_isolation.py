@@ -32,6 +32,7 @@ from groupqueue.core.calls.worker import Blame
 from groupqueue.core.settlements import Settlement, TaskSuccess
 from groupqueue.exceptions import StaleLease
 from groupqueue.handlers import Handler, registered
+from groupqueue.queues import get_queue
 from groupqueue.worker import blame, timeouts
 from groupqueue.worker.blame import CALL, COALESCE, DECODE, LOAD, TIMEOUT, Evidence, Verdict
 from groupqueue.worker.call import HandlerCall
@@ -230,7 +231,7 @@ class Quarantine:
             self._table.resolve(owned, Settlement.release(owned.lease, PARKED_SECONDS))
         elif ending:  # As for a success, run no more of the project's code, which may crash again.
             _clear_evidence_when_settled(owned)
-            self._table.resolve(owned, _get_ending_settlement(call, ending))
+            self._table.resolve(owned, _repeat_ending(call, ending))
         elif is_committed:
             _clear_evidence_when_settled(owned)
             # Only tasks have `get_result`. Their acknowledgement also stores a result.
@@ -314,15 +315,21 @@ def _clear_evidence_when_settled(owned: OwnedLease) -> None:
     owned.lease = owned.lease._replace(is_alone=True)
 
 
-def _get_ending_settlement(call: HandlerCall, ending: Ending) -> Settlement:
-    """Return the settlement for a message that an earlier delivery has declined or cancelled."""
+def _repeat_ending(call: HandlerCall, ending: Ending) -> Settlement:
+    """Return the settlement that ends a message, and its result, as an earlier delivery did."""
     delivery = call.deliveries[0]
     lease = call.leases[0].lease
-    if ending.outcome == "cancelled":
-        return Settlement.release(lease)._replace(note="cancel")
     retention_ms = conf.get_result_ms(delivery.topic, delivery.payload)
-    result = TaskSuccess(lease, ending.error, retention_ms) if retention_ms else None
-    return Settlement.decline(lease)._replace(result=result)
+    if ending.outcome == "declined":
+        result = TaskSuccess(lease, ending.error, retention_ms) if retention_ms else None
+        return Settlement.decline(lease)._replace(result=result)
+    if retention_ms:  # A cancellation's settlement carries no result.
+        prefix = call.leases[0].source.prefix
+        record = calls.tasks.record_task(
+            prefix, lease, "FAILED", ending.error, retention_ms=retention_ms, unrecorded="crash"
+        )
+        get_queue(delivery.queue).perform(record)
+    return Settlement.release(lease)._replace(note="cancel")
 
 
 def _read_inbox(call: HandlerCall) -> tuple[bool | None, Ending | None]:

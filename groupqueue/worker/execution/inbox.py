@@ -156,7 +156,9 @@ def _write_ending(
     call: HandlerCall, delivery: Delivery, outcome: EndingOutcome, error: BaseException
 ) -> bool:
     """Record an ending, and return False if the message turns out to have succeeded."""
-    stored = serialize_error(error)._replace(is_expected=outcome == "declined")
+    stored = serialize_error(error)._replace(
+        is_expected=outcome == "declined", is_cancelled=outcome == "cancelled"
+    )
     if not conf.get_result_ms(delivery.topic, delivery.payload):  # The text mustn't be stored.
         stored = stored._replace(traceback="", message="")
     encoded = encode_error(stored, delivery.topic, call.queue.codec)
