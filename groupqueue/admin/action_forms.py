@@ -40,6 +40,7 @@ class ActionForm:
 
     - `why`: The reason for the audit log.
     - `wanted`: A bulk job's filter, as a query string.
+    - `request`: The button's `nonce`.
     - `back`: The name of the page to return to. A message's page adds `back_id` and `back_group`.
 
     Buttons percent-encode names, because browsers alter control characters in form values.
@@ -126,6 +127,8 @@ class AdminAction(NamedTuple):
     """Whether to show the page of the retried or new message after the action."""
     links_message: bool = True
     """Whether to link the id in the action's result to a message's page. False for a job's id."""
+    is_idempotent: bool = True
+    """Whether submitting the same form again is harmless. If not, the view rejects a repeat."""
 
 
 def _outdated_form() -> InvalidArgument:
@@ -175,14 +178,14 @@ def _job_action(kind: JobKind) -> AdminAction:
             context, kind, form.get_selection(kind), per_second=form.per_second, count=count
         )
 
-    return AdminAction(submit, "act_in_bulk", links_message=False)
+    return AdminAction(submit, "act_in_bulk", links_message=False, is_idempotent=False)
 
 
 def _topic_job_action(kind: JobKind) -> AdminAction:
     def submit(context: ActionContext, form: ActionForm) -> ActionResult:
         return topics.submit_job(context, kind, form.topic, per_second=form.per_second)
 
-    return AdminAction(submit, "act_in_bulk")
+    return AdminAction(submit, "act_in_bulk", is_idempotent=False)
 
 
 Actions = Mapping[str, AdminAction]
@@ -190,9 +193,14 @@ GROUP_ACTIONS: Actions = {
     "pause": AdminAction(
         lambda context, form: groups.pause(context, form.group, _reason_with_user(context))
     ),
-    "resume": AdminAction(lambda context, form: groups.resume(context, form.group)),
+    # The message may have failed again by the time that a repeat of "resume" or "retry" arrives.
+    "resume": AdminAction(
+        lambda context, form: groups.resume(context, form.group), is_idempotent=False
+    ),
     "retry": AdminAction(
-        lambda context, form: groups.retry(context, form.group), follows_message=True
+        lambda context, form: groups.retry(context, form.group),
+        follows_message=True,
+        is_idempotent=False,
     ),
     "edit": AdminAction(_edit, "edit_payloads", follows_message=True),
     "skip": AdminAction(lambda context, form: groups.skip(context, form.group, form.message_id)),
@@ -240,13 +248,14 @@ QUEUE_ACTIONS: Actions = {
         ),
         "act_in_bulk",
     ),
-    "reschedule": AdminAction(_reschedule),
+    "reschedule": AdminAction(_reschedule, is_idempotent=False),
     "cancel": AdminAction(
         lambda context, form: cancellation.cancel(context, form.get_required("id"), form.group),
         "act_in_bulk",
     ),
     "run-again": AdminAction(_run_again, "act_in_bulk", follows_message=True),
     "run-now": AdminAction(
-        lambda context, form: scheduled_messages.run_periodic(context, form.data.get("topic", ""))
+        lambda context, form: scheduled_messages.run_periodic(context, form.data.get("topic", "")),
+        is_idempotent=False,
     ),
 }

@@ -54,15 +54,27 @@ class Button:
     """The queue to act on. Defaults to the page's queue."""
     confirmation: str = ""
     """The confirmation prompt, or empty if the action doesn't need one."""
+    note: str = ""
+    """Small print below the confirmation prompt."""
     fields: Sequence[Field] = ()
     hidden: Mapping[str, str] = field(default_factory=dict)
     """Hidden fields to submit in addition to the queue, group and message. See `ActionForm`."""
     is_safe: bool = False
     """Whether the button is harmless, and so isn't styled as dangerous despite its prompt."""
-    dialog_id: str = field(
-        default_factory=lambda: f"dialog-{secrets.token_hex(6)}", init=False, compare=False
-    )
-    """The HTML id of the dialog that shows the confirmation prompt."""
+    nonce: str = field(default_factory=lambda: secrets.token_hex(8), init=False, compare=False)
+    """Identifies this rendering of the form, so that submitting it twice can be detected."""
+
+    @property
+    def dialog_id(self) -> str:
+        """The HTML id of the dialog that shows the confirmation prompt."""
+        return f"dialog-{self.nonce}"
+
+    @property
+    def accessible_name(self) -> str:
+        """The name for assistive technology. Voice control needs it to start with the label."""
+        if f"{self.description} ".startswith(f"{self.label} "):
+            return self.description
+        return f"{self.label}: {self.description}"
 
     @property
     def url_name(self) -> str:

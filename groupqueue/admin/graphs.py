@@ -94,10 +94,12 @@ def topic_graph(context: PageContext, details: TopicDetails) -> Graph:
 
     handled = Series("finished", _("Succeeded"), [item["handled"] for item in stats])
     failed = Series("failed", _("Failed"), [item["failed"] for item in stats])
+    declined = Series("declined", _("Declined"), [item["declined"] for item in stats])
+    outcomes = [handled, declined, failed] if any(declined.values) else [handled, failed]
     # The durations reuse the colours of two lines that only the queue's graph has.
     median = Series("published", _("Median (ms)"), durations(0.5))
     p95 = Series("backlog", _("p95 (ms)"), durations(0.95))
-    plots = [(period.unit, [handled, failed]), ("", [median, p95])]
+    plots = [(period.unit, outcomes), ("", [median, p95])]
     url = partial(context.url, "topic", topic=details.name)
     return _graph(context, "trend", _("Activity"), list(intervals), plots, url=url)
 

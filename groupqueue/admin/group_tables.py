@@ -13,6 +13,7 @@ from django.utils.translation import pgettext
 from groupqueue.actions.glossary import GLOSSARY
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Button, Column, Field, Row, Table, numeric
+from groupqueue.admin.consequences import describe_continuation
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.common.time_formats import format_exact_time
@@ -281,15 +282,19 @@ def release_button(group: GroupView, hidden: Mapping[str, str]) -> Button:
         group=quote(group.group, safe=""),
         confirmation=_(
             "The message will be delivered again, unless it was cancelled. The current handler"
-            " keeps running, but its result will be rejected."
+            " keeps running, but its result will be rejected. The group's later messages may"
+            " start before that handler ends."
         ),
         hidden={**hidden, "token": str(group.token)},
     )
 
 
-def skip_button(group: GroupView) -> Button:
+def skip_button(group: GroupView, next_call: str = "") -> Button:
     """Return the button that dead-letters a group's first message."""
     name = formatting.group(group.group).text
+    confirmation = _("Message %s will be moved to the dead letters.") % printable(group.head_id)
+    if group.group != group.head_id:  # An ungrouped message's group is named after its id.
+        confirmation += " " + describe_continuation(next_call)
     return Button(
         action="skip",
         label=_("Skip first message"),
@@ -297,10 +302,6 @@ def skip_button(group: GroupView) -> Button:
         group=quote(group.group, safe=""),
         # The id of a corrupt message may contain bytes that are not UTF-8.
         message_id=quote(group.head_id, safe="", errors="surrogateescape"),
-        confirmation=_(
-            "Message %(id)s will be moved to the dead letters. The group will continue with its"
-            " next message unless it is paused."
-        )
-        % {"id": printable(group.head_id)},
+        confirmation=confirmation,
         fields=[reason_field()],
     )

@@ -39,6 +39,7 @@ from django.utils.translation import gettext as _
 
 from groupqueue import conf
 from groupqueue.actions.base import ActionContext, ActionResult
+from groupqueue.actions.requests import is_repeated
 from groupqueue.admin.action_forms import (
     GROUP_ACTIONS,
     QUEUE_ACTIONS,
@@ -233,7 +234,7 @@ class Views:
         Return the result, or None if the action raised an error.
         """
         try:
-            result = action.run(context, form)
+            result = _run_once(action, context, form)
         except ServerUnavailable as error:
             text = _("The action may or may not have been applied. Check before trying again.")
             self._admin.message_user(request, f"{text} {error}", messages.ERROR)
@@ -329,6 +330,15 @@ class Views:
         if page == DASHBOARD:
             return reverse(f"admin:{get_url_name('changelist')}", current_app=site)
         return reverse(f"admin:{get_url_name('page')}", args=[page], current_app=site)
+
+
+def _run_once(action: AdminAction, context: ActionContext, form: ActionForm) -> ActionResult:
+    """Run an action, unless its form was already submitted and a repeat would have an effect."""
+    can_be_recognized = bool(form.get_text("request"))  # The pages of earlier releases lack this.
+    if not action.is_idempotent and can_be_recognized and is_repeated(context, form.data):
+        text = _("This form was already submitted, so the action was not repeated.")
+        return ActionResult("repeated", text)
+    return action.run(context, form)
 
 
 def _build_url(get_path: Callable[[str], str], queue: str, page: str, /, **params: str) -> str:

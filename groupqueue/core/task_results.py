@@ -87,7 +87,7 @@ def decode_record(
     `location` is empty if the record has just been written.
     """
     group, body, *lines = parts
-    events = tuple(map(_decode_event, lines))
+    events = tuple(map(decode_event, lines))
     return TaskRecord(
         _derive_state(events, location, token),
         group.decode(errors="surrogateescape"),
@@ -104,7 +104,7 @@ def encode_event(event: TaskEvent) -> bytes:
     return f"{event.token} {event.state} {event.at_ms} ".encode() + event.detail
 
 
-def _decode_event(line: bytes) -> TaskEvent:
+def decode_event(line: bytes) -> TaskEvent:
     token, state, at_ms, detail = line.split(b" ", 3)
     return TaskEvent(int(token), cast(TaskState, state.decode()), int(at_ms), detail)
 

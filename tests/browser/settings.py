@@ -20,6 +20,12 @@ PASSWORD_HASHERS = suite.PASSWORD_HASHERS
 INSTALLED_APPS = [*suite.INSTALLED_APPS, "tests.browser.shop"]
 TEMPLATES = suite.TEMPLATES
 MIDDLEWARE = ["tests.browser.settings.strict_policy", *suite.MIDDLEWARE]
+LANGUAGE_CODE = os.environ.get("SHOP_LANGUAGE", "en-us")
+THEME = os.environ.get("SHOP_THEME")
+if THEME:
+    INSTALLED_APPS = [THEME, *INSTALLED_APPS]
+    MIDDLEWARE = suite.MIDDLEWARE  # The themes have inline scripts.
+    JAZZMIN_SETTINGS = {"use_google_fonts_cdn": False}
 DIRECTORY = os.environ["SHOP_DIRECTORY"]
 DATABASES = {
     "default": {

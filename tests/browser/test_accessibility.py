@@ -24,6 +24,8 @@ PAGES = (
 )
 # The themes differ only in their colours.
 COLOR_RULES = ["color-contrast", "link-in-text-block"]
+# axe only runs its experimental rules on request.
+EXTRA_RULES = {"label-content-name-mismatch": {"enabled": True}}
 RUN_AXE = """async options => {
     document.getAnimations().forEach(animation => animation.finish());  // Links fade to a theme.
     return (await axe.run("#content-main", {...options, resultTypes: ["violations"]})).violations;
@@ -33,7 +35,7 @@ RUN_AXE = """async options => {
 def get_violations(page: Page, *, is_dark_too: bool = True) -> list[str]:
     """Return the serious axe-core violations in the page's main content."""
     page.evaluate(Axe().axe_script)
-    violations = page.evaluate(RUN_AXE, {})
+    violations = page.evaluate(RUN_AXE, {"rules": EXTRA_RULES})
     if is_dark_too:
         page.emulate_media(color_scheme="dark")
         violations += page.evaluate(RUN_AXE, {"runOnly": COLOR_RULES})

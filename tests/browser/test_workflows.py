@@ -154,7 +154,7 @@ def test_dead_letters_can_be_inspected_redriven_and_deleted(root: Page, own_site
 
     own_site.fix("mail")
     open_dialog(root, "Redrive 1")
-    root.get_by_role("button", name=re.compile("^Redrive all matching")).click()
+    root.get_by_role("button", name="Redrive all matching").click()
     job = root.locator("#jobs").get_by_role("row", name=re.compile("Redrive dead letters"))
     expect(job).to_contain_text("done", timeout=JOB_TIMEOUT_MS)
 
@@ -168,7 +168,7 @@ def test_dead_letters_can_be_inspected_redriven_and_deleted(root: Page, own_site
     expect(root.locator("#dead tbody tr")).to_have_count(2)
     root.get_by_role("link", name="Back to the list").click()
     open_dialog(root, "Delete")
-    root.get_by_role("button", name=re.compile("^Delete all matching")).click()
+    root.get_by_role("button", name="Delete all matching").click()
     job = root.locator("#jobs").get_by_role("row", name=re.compile("Delete dead letters"))
     expect(job).to_contain_text("done", timeout=JOB_TIMEOUT_MS)
     root.get_by_role("link", name="Dead letters").click()
@@ -182,7 +182,7 @@ def test_operator_can_rate_limit_and_pause_a_group(root: Page) -> None:
 
     open_dialog(root, "Rate")
     root.get_by_label("Rate", exact=True).fill("1/h")
-    root.get_by_role("button", name=re.compile("^Set the rate limit")).click()
+    root.get_by_role("button", name="Set the rate limit").click()
     expect(root.locator("#details")).to_contain_text("1/h")
     open_dialog(root, "Pause")
     root.get_by_role("dialog").get_by_label("Reason").fill("asked the customer")

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from django.conf import settings
 from django.contrib import admin
-from django.urls import path
+from django.urls import include, path
 
 urlpatterns = [path("admin/", admin.site.urls)]
+if settings.THEME == "grappelli":
+    urlpatterns.append(path("grappelli/", include("grappelli.urls")))

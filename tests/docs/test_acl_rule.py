@@ -145,6 +145,7 @@ def _run_operator_scripts(transport: RedisTransport) -> None:
     transport.perform(calls.inspection.message_status(prefix, [("d", "0" * 32)]))
     assert transport.perform(calls.operations.release(prefix, "d"))
     assert transport.perform(calls.operations.purge(prefix, ["d"])).messages == 1
+    transport.perform(calls.operations.claim_request(prefix, "r", 7))
     transport.perform(calls.operations.log_action(prefix, {"verb": "purge", "target": "d"}))
     transport.perform(calls.operations.submit_job(prefix, "id", "to do"))
     transport.perform(calls.operations.update_job(prefix, "id", "w", messages=[("d", "1")]))

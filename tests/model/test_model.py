@@ -61,6 +61,8 @@ PROBLEM_SCRIPTS = {"note_unloaded"}
 """Scripts that touch no group. tests/test_problems.py covers them instead."""
 RUN_SCRIPTS = {"read_history", "read_bodies"}
 """Scripts that tests/tasks/test_run_list.py covers instead."""
+FORM_SCRIPTS = {"claim_request"}
+"""Scripts that tests/admin/test_repeated_forms.py covers instead."""
 TOPIC_SCRIPTS = {"pause_topic", "resume_topic"}
 """These only take effect through a worker, and are covered by tests/management and tests/tasks."""
 
@@ -168,7 +170,7 @@ def test_model_steps_call_every_script_of_a_plain_queue(
 
     missing = set(scripts.names()) - set(machine.transport.call_counts) - SHARDING_SCRIPTS
     missing -= eviction_script_names()
-    missing -= DURABLE_SCRIPTS | PROBLEM_SCRIPTS | RUN_SCRIPTS | TOPIC_SCRIPTS
+    missing -= DURABLE_SCRIPTS | FORM_SCRIPTS | PROBLEM_SCRIPTS | RUN_SCRIPTS | TOPIC_SCRIPTS
     assert not missing, f"add steps that call these scripts: {sorted(missing)}"
 
 

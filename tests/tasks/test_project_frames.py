@@ -11,7 +11,7 @@ from types import ModuleType
 
 import pytest
 
-from groupqueue import DeadLetterFilter, get_queue, publish
+from groupqueue import DeadLetterFilter, get_queue, publish, registry
 from groupqueue.testing import run_until_empty
 
 pytestmark = [
@@ -77,6 +77,7 @@ def store(
     for path, text in files.items():
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(textwrap.dedent(text))
+    monkeypatch.setattr(registry, "_handlers", dict(registry.registered()))
     monkeypatch.syspath_prepend(installed)
     monkeypatch.syspath_prepend(project)
     yield importlib.import_module("store_app.tasks")

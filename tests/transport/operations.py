@@ -323,6 +323,7 @@ OPERATIONS: dict[str, Prepare] = {
     "submit_job": _script_call(lambda prefix: calls.operations.submit_job(prefix, "id", "to do")),
     "jobs": _script_call(lambda prefix: calls.operations.jobs(prefix, "", "0", len)),
     "update_job": _advance,
+    "claim_request": _script_call(lambda prefix: calls.operations.claim_request(prefix, "r", 7)),
     "log_action": _script_call(
         lambda prefix: calls.operations.log_action(prefix, {"verb": "pause"})
     ),

@@ -445,7 +445,7 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
     ),
     "read_bodies": (
         calls.history.read_bodies("prefix", ["an id", "another"]),
-        {"count": 2},
+        {"count": 2, "part": "body"},
         [{"id": "an id"}, {"id": "another"}],
     ),
     "move_history": (
@@ -510,6 +510,11 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
             "error": "boom",
         },
         [{"id": "an id", "group": "group-1"}, {"id": "another", "group": "group-2"}],
+    ),
+    "claim_request": (
+        calls.operations.claim_request("prefix", "r", 7),
+        {"request": "r", "claim": 7},
+        [],
     ),
     "log_action": (
         calls.operations.log_action("prefix", {"verb": "pause", "who": "me"}, operation="once"),

@@ -111,7 +111,7 @@ def _row(kind: DeadLetterKind, context: PageContext) -> Row:
     if context.permissions.act_in_bulk and not context.queue.skipped:  # A job needs all shards.
         # Entry ids select exactly what the row counts. The topic describes the job in the log.
         wanted = {"entry": ",".join(kind.entries), "topic": name}
-        redrive, _drop = job_buttons(wanted, len(kind.entries))
+        redrive, _drop = job_buttons(wanted, len(kind.entries), context)
         description = _("Redrive these dead letters: %s") % header.text
         buttons.append(replace(redrive, description=description))
     return Row(header, cells, buttons, samples=samples)

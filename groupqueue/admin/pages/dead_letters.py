@@ -27,6 +27,7 @@ from groupqueue.admin.components import (
     Table,
     numeric,
 )
+from groupqueue.admin.consequences import describe_kept_arguments
 from groupqueue.admin.error_redaction import should_redact
 from groupqueue.admin.filter_params import KIND_PARAMS, get_filter_params, parse_dead_letter_filter
 from groupqueue.admin.formatting import Cell
@@ -71,7 +72,7 @@ def get_blocks(context: PageContext) -> list[Block]:
     has_all_shards = not queue.skipped
     buttons = []
     if table.rows and context.permissions.act_in_bulk and cutoff and has_all_shards:
-        buttons = job_buttons(params | {"upto": cutoff}, count)
+        buttons = job_buttons(params | {"upto": cutoff}, count, context)
         actions = [("redrive", _("Redrive selected")), ("drop", _("Delete selected"))]
         table = replace(table, selection_actions=actions)
     may_have_matches = count is None or count > 0
@@ -183,13 +184,15 @@ def _confirm_selection(context: PageContext) -> list[Block]:
         blocks.append(dead_letters_table(letters, context))
         blocks += (
             Editor(button=button)
-            for button in job_buttons({"entry": entries}, len(letters))
+            for button in job_buttons({"entry": entries}, len(letters), context)
             if button.action == context.params["action"]
         )
     return [*blocks, back]
 
 
-def job_buttons(selection: Mapping[str, str], total: int | None) -> list[Button]:
+def job_buttons(
+    selection: Mapping[str, str], total: int | None, context: PageContext
+) -> list[Button]:
     """Return the Redrive and Delete buttons, which start a bulk job for the selected dead letters.
 
     `selection` holds the parameters for `parse_dead_letter_filter()`. `total` is the number of
@@ -222,9 +225,10 @@ def job_buttons(selection: Mapping[str, str], total: int | None) -> list[Button]
             label=_("Delete %(count)s") % {"count": count},
             description=drop_description,
             confirmation=_(
-                "These dead letters will be permanently deleted. Any that were added after this"
-                " page was loaded will be kept."
+                "These dead letters will be deleted, and can't be redriven afterwards. Any that"
+                " were added after this page was loaded will be kept."
             ),
+            note=describe_kept_arguments(context),
             fields=[rate_field(), reason_field()],
             hidden=hidden,
         ),

@@ -219,8 +219,8 @@ def _resume_buttons(
         description=_("Resume all %(count)s matching halted groups") % count,
         confirmation=_(
             "Workers will resume %(count)s groups and reset the attempt counts of their failed"
-            " messages. Groups that halted after this page was loaded are not included. You can"
-            " close this page while the job runs."
+            " messages. Later messages will follow once those succeed. Groups that halted after"
+            " this page was loaded are not included. You can close this page while the job runs."
         )
         % count,
         fields=[rate_field(), reason_field()],

@@ -10,6 +10,7 @@ from django.utils.translation import gettext as _
 
 from groupqueue.admin import formatting, group_tables
 from groupqueue.admin.components import Button, Field
+from groupqueue.admin.consequences import describe_kept_arguments
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.explanations import Explanation
 from groupqueue.core.inspection.snapshot import GroupView
@@ -19,25 +20,26 @@ _BACK_TO_GROUP = {"back": "group"}
 
 
 def action_buttons(
-    explanation: Explanation, failing: GroupView, context: PageContext
+    explanation: Explanation, failing: GroupView, next_call: str, context: PageContext
 ) -> Iterator[Button]:
     """Yield the buttons that apply to a group and that the user may use.
 
     `failing` describes a concurrent group's first halted message, or else the group itself.
+    `next_call` is the call that waits for that message, if known.
     """
     view = explanation.group
     if context.permissions.act:
         if _can_retry(view):
             yield group_tables.retry_button(view.group, _BACK_TO_GROUP)
         if explanation.state != "empty":
-            yield from _hold_buttons(view, failing)
+            yield from _hold_buttons(view, failing, next_call)
         yield rate_button(view)
         if view.depth:
             yield _tier_button(view)
         if view.token:  # The group is leased.
             yield group_tables.release_button(view, _BACK_TO_GROUP)
     if context.permissions.act_in_bulk and count_purgeable(view):
-        yield _purge_button(view, explanation.cutoff)
+        yield _purge_button(view, explanation.cutoff, context)
 
 
 def rate_button(view: GroupView) -> Button:
@@ -65,14 +67,14 @@ def _can_retry(view: GroupView) -> bool:
     return view.state in ("halted", "unhandled")
 
 
-def _hold_buttons(view: GroupView, failing: GroupView) -> Iterator[Button]:
+def _hold_buttons(view: GroupView, failing: GroupView, next_call: str) -> Iterator[Button]:
     """Yield the buttons that pause a group, or let a paused or halted group continue."""
     if not group_tables.is_held(view):
         yield _pause_button(view)
     elif view.state != "halted":  # A halted group has "Retry now" instead.
         yield _for_group(view, group_tables.resume_button(view))
     if group_tables.can_skip(failing):
-        yield replace(group_tables.skip_button(failing), hidden=_BACK_TO_GROUP)
+        yield replace(group_tables.skip_button(failing, next_call), hidden=_BACK_TO_GROUP)
 
 
 def _pause_button(view: GroupView) -> Button:
@@ -101,17 +103,18 @@ def _tier_button(view: GroupView) -> Button:
     return _for_group(view, button)
 
 
-def _purge_button(view: GroupView, cutoff: str) -> Button:
+def _purge_button(view: GroupView, cutoff: str, context: PageContext) -> Button:
     name = formatting.group(view.group).text
     confirmation = _(
-        "Messages that will be permanently deleted: %(count)s. Messages published after"
-        " this page was loaded will be kept."
+        "Messages that will be deleted: %(count)s. Messages published after this page was loaded"
+        " will be kept, and will run without the deleted ones unless the group is paused."
     )
     button = Button(
         action="purge",
         label=_("Delete messages"),
         description=_("Delete all messages in group %(group)s") % {"group": name},
         confirmation=confirmation % {"count": formatting.format_number(count_purgeable(view))},
+        note=describe_kept_arguments(context),
         fields=[group_tables.reason_field()],
         hidden={"upto": cutoff},
     )

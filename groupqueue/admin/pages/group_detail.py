@@ -24,6 +24,7 @@ from groupqueue.admin.components import (
     Text,
     numeric,
 )
+from groupqueue.admin.consequences import find_next_call
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import held_reason_cell, state_cell
 from groupqueue.admin.pages.audit_log import related_actions
@@ -66,7 +67,8 @@ def get_blocks(context: PageContext) -> list[Block]:
         blocks.append(
             Notice(text=_("Last error: %s") % error.text, title=error.title, style="quiet")
         )
-    buttons = list(action_buttons(explanation, failing.group, context))
+    next_call = find_next_call(explanation.group, page.messages, failing.group.head_id, context)
+    buttons = list(action_buttons(explanation, failing.group, next_call, context))
     blocks.append(Controls(buttons=buttons, links=list(_links(explanation, context))))
     rows = list(_detail_rows(explanation, context.queue_name))
     blocks.append(DefinitionList(id="details", caption=_("Details"), rows=rows))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import replace
 from itertools import chain
 from urllib.parse import quote
@@ -19,7 +19,7 @@ from groupqueue.actions.message_details import (
     is_message_id,
 )
 from groupqueue.actions.message_details.base import TaskAttempt
-from groupqueue.admin import formatting, group_tables, payload_display
+from groupqueue.admin import consequences, formatting, group_tables, payload_display
 from groupqueue.admin.components import (
     Block,
     Button,
@@ -41,7 +41,6 @@ from groupqueue.admin.pages.task_options import describe_limit
 from groupqueue.admin.request_state import PageContext
 from groupqueue.admin.tracebacks import traceback_blocks
 from groupqueue.core.display_names import TASK_TOPICS
-from groupqueue.core.identifiers import new_id
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.json_output import json_or_repr
 from groupqueue.core.text_formatting import printable
@@ -215,7 +214,7 @@ def _outcome_blocks(details: MessageDetails, context: PageContext) -> Iterator[B
         caption = _("Traceback")
         yield from traceback_blocks(traceback, details.name, block_id="traceback", caption=caption)
     if attempts:
-        yield from _attempt_blocks(attempts, details.name, is_running=details.state == "running")
+        yield from _attempt_blocks(details)
 
 
 def _result_block(details: MessageDetails, context: PageContext) -> Text:
@@ -228,8 +227,10 @@ def _result_block(details: MessageDetails, context: PageContext) -> Text:
     return Text(id="result", caption=_("Return value"), text=text)
 
 
-def _attempt_blocks(attempts: Sequence[TaskAttempt], name: str, *, is_running: bool) -> list[Block]:
+def _attempt_blocks(details: MessageDetails) -> list[Block]:
     """Return the last attempt's traceback, a table of the attempts, and the other tracebacks."""
+    attempts = details.task_attempts
+    durations = _get_durations(details)
     rows = []
     tracebacks: dict[str, list[Text]] = {}  # Attempts with the same traceback share its blocks.
     for number, attempt in reversed(list(enumerate(attempts, 1))):
@@ -237,10 +238,13 @@ def _attempt_blocks(attempts: Sequence[TaskAttempt], name: str, *, is_running: b
         if text and text not in tracebacks:
             caption = _("Traceback of attempt %d") % number
             block_id = f"traceback-{number}"
-            tracebacks[text] = traceback_blocks(text, name, block_id=block_id, caption=caption)
+            tracebacks[text] = traceback_blocks(
+                text, details.name, block_id=block_id, caption=caption
+            )
         traceback_link = f"#{tracebacks[text][0].id}" if text else ""
-        is_current = is_running and number == len(attempts)
-        rows.append(_attempt_row(number, attempt, traceback_link, is_current=is_current))
+        is_current = details.state == "running" and number == len(attempts)
+        seconds = durations.get(attempt, 0)
+        rows.append(_attempt_row(number, attempt, seconds, traceback_link, is_current=is_current))
     columns = (
         numeric(_("Attempt")),
         Column(_("Started")),
@@ -254,8 +258,28 @@ def _attempt_blocks(attempts: Sequence[TaskAttempt], name: str, *, is_running: b
     return [*last, table, *chain.from_iterable(tracebacks.values())]
 
 
+def _get_durations(details: MessageDetails) -> dict[TaskAttempt, float]:
+    """Return the seconds that each finished attempt took.
+
+    An attempt's own times include the worker's overhead. If the history has the duration of the
+    call itself, use that, because the rest of the admin does.
+    """
+    durations = {}
+    entries = details.history.entries if details.history else ()
+    # A task has several entries if it was redriven.
+    calls = [entry for entry in entries if entry.duration_seconds is not None]
+    for attempt in reversed(details.task_attempts):
+        if not (attempt.started_at and attempt.ended_at):
+            continue
+        seconds = (attempt.ended_at - attempt.started_at).total_seconds()
+        if calls and calls[0].finished_at >= attempt.started_at:  # This attempt made the entry.
+            seconds = calls.pop(0).duration_seconds or 0
+        durations[attempt] = seconds
+    return durations
+
+
 def _attempt_row(
-    number: int, attempt: TaskAttempt, traceback_link: str, *, is_current: bool
+    number: int, attempt: TaskAttempt, seconds: float, traceback_link: str, *, is_current: bool
 ) -> Row:
     outcomes = {
         "succeeded": _("succeeded"),
@@ -264,9 +288,6 @@ def _attempt_row(
         "failed": _("failed"),
         "": _("running") if is_current else _("not recorded"),
     }
-    seconds = 0.0
-    if attempt.started_at and attempt.ended_at:
-        seconds = (attempt.ended_at - attempt.started_at).total_seconds()
     _module, _dot, class_name = attempt.exception.rpartition(".")
     exception = formatting.plain(class_name)
     cells = (
@@ -305,33 +326,50 @@ def _buttons(details: MessageDetails, context: PageContext) -> list[Button]:
 
 def _permitted_buttons(details: MessageDetails, context: PageContext) -> Iterator[Button]:
     """Yield the buttons that the user may use, even if the message's state rules them out."""
+    next_call = _read_next_call(details, context)
     if details.head and context.permissions.act:
         yield group_tables.retry_button(details.group, {})
-        yield _release_button(details, details.head.group)
-        yield replace(group_tables.skip_button(details.head.group), label=_("Skip"))
+        yield _release_button(details, details.head.group, next_call)
+        yield replace(group_tables.skip_button(details.head.group, next_call), label=_("Skip"))
     if details.scheduled:
-        yield from scheduled.message_buttons(details.scheduled, context)
+        yield from scheduled.message_buttons(details.scheduled, context, next_call)
     elif context.permissions.act_in_bulk:
         is_running = details.state == "running"
-        yield scheduled.cancel_button(details.id, details.group, context, is_running=is_running)
+        yield scheduled.cancel_button(
+            details.id, details.group, context, next_call, is_running=is_running
+        )
     if details.row:
         yield from outbox.row_buttons([details.row], context)
     if details.dead_letter and context.permissions.act_in_bulk and not context.queue.skipped:
-        redrive, drop = dead_letters.job_buttons({"entry": details.dead_letter.entry}, 1)
+        redrive, drop = dead_letters.job_buttons({"entry": details.dead_letter.entry}, 1, context)
         yield replace(redrive, label=_("Redrive"))
         yield replace(drop, label=_("Delete"))
     if context.permissions.act_in_bulk:
         yield _run_again_button(details)
 
 
-def _release_button(details: MessageDetails, group: GroupView) -> Button:
+def _read_next_call(details: MessageDetails, context: PageContext) -> str:
+    """Return the call that waits for the message, for the dialogs of actions that release it."""
+    can_act = context.permissions.act or context.permissions.act_in_bulk
+    if not (can_act and details.location and details.explanation):
+        return ""
+    group = details.explanation.group
+    if group.depth <= details.location.ahead + 1:
+        return ""
+    page = context.queue.peek(details.group, start=details.location.ahead, limit=2)
+    return consequences.find_next_call(group, page.messages, details.id, context)
+
+
+def _release_button(details: MessageDetails, group: GroupView, next_call: str) -> Button:
     button = group_tables.release_button(group, {})
     if not details.asked_to_stop_at:
         return button
     confirmation = _(
-        "The task will be recorded as cancelled, and its group will continue. Its code keeps"
-        " running until it ends, times out or its worker is restarted."
+        "The task will be recorded as cancelled. Its code keeps running until it ends, times out or"
+        " its worker is restarted."
     )
+    if details.group != details.id:
+        confirmation += " " + consequences.describe_continuation(next_call)
     return replace(button, confirmation=confirmation)
 
 
@@ -348,6 +386,5 @@ def _run_again_button(details: MessageDetails) -> Button:
         description=_("Run %s again") % printable(details.name),
         confirmation=confirmation,
         fields=[group_tables.reason_field()],
-        # The request id keeps a form that is submitted twice from enqueueing two tasks.
-        hidden={"id": details.id, "request": new_id()},
+        hidden={"id": details.id},
     )

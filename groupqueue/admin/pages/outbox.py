@@ -21,6 +21,7 @@ from groupqueue.admin.components import (
     Row,
     Table,
 )
+from groupqueue.admin.consequences import describe_kept_arguments
 from groupqueue.admin.error_redaction import redact
 from groupqueue.admin.group_tables import reason_field
 from groupqueue.admin.pagination import get_start, paginate
@@ -118,11 +119,14 @@ def row_buttons(rows: Sequence[OutboxRow], context: PageContext) -> Iterator[But
             label=label if count > 1 else _("Delete"),
             description=label if count > 1 else _("Delete message %(id)s") % params,
             confirmation=ngettext(
-                "%(count)d message will be permanently deleted without being delivered.",
-                "%(count)d messages will be permanently deleted without being delivered.",
+                "%(count)d message will be deleted without being delivered. Later messages of its"
+                " group will run without it.",
+                "%(count)d messages will be deleted without being delivered. Later messages of"
+                " their groups will run without them.",
                 count,
             )
             % params,
+            note=describe_kept_arguments(context),
             fields=[reason_field()],
             hidden=hidden,
         )

@@ -31,6 +31,7 @@ from groupqueue.admin.pages.related_messages import duration_cell, outcome_cell
 from groupqueue.admin.payload_display import bare_call_cell, call_cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.dead_letter_errors import find_dead_letters
+from groupqueue.core.inspection.declined_runs import read_declined
 from groupqueue.core.inspection.history_scan import HistoryFilter
 from groupqueue.core.message_history import HistoryEntry
 from groupqueue.core.text_formatting import printable
@@ -96,7 +97,7 @@ def runs_page_table(page: RunPage, context: PageContext, url: Callable[..., str]
 
 
 def runs_table(runs: Sequence[Run], context: PageContext) -> Table:
-    """Return a table of runs, with the errors of those that failed."""
+    """Return a table of runs, with the errors of those that failed or were declined."""
     errors = _read_errors(runs, context)
     return Table(
         id="runs",
@@ -178,13 +179,17 @@ def _fields(context: PageContext, topic: str) -> Iterator[Field]:
 
 
 def _read_errors(runs: Sequence[Run], context: PageContext) -> dict[HistoryEntry, str]:
-    """Return the errors of the failed runs, which only their dead letters have."""
-    failed = [run.entry for run in runs if run.entry.outcome in ("dead", "skipped")]
-    if not failed:
-        return {}
+    """Return the errors of the failed and the declined runs."""
+    queue = context.queue
     codec = conf.get_config(context.queue_name).codec
-    letters = context.queue.run(find_dead_letters(context.queue.shards, codec, failed))
-    return {entry: letter.error for entry, letter in zip(failed, letters, strict=True) if letter}
+    errors = {}
+    if failed := [run.entry for run in runs if run.entry.outcome in ("dead", "skipped")]:
+        letters = queue.run(find_dead_letters(queue.shards, codec, failed))
+        errors = {entry: item.error for entry, item in zip(failed, letters, strict=True) if item}
+    if declined := [run.entry for run in runs if run.entry.outcome == "declined"]:
+        found = queue.run(read_declined(queue.shards, codec, declined))
+        errors |= {entry: item.error for entry, item in zip(declined, found, strict=True) if item}
+    return errors
 
 
 def _row(run: Run, error: str, context: PageContext) -> Row:

@@ -8,7 +8,7 @@ from urllib.parse import quote
 from django.utils import timezone
 from django.utils.translation import gettext as _
 
-from groupqueue.admin import formatting, payload_display
+from groupqueue.admin import consequences, formatting, payload_display
 from groupqueue.admin.components import Block, Button, Column, Field, Row, Table
 from groupqueue.admin.group_tables import reason_field
 from groupqueue.admin.pagination import get_start, paginate
@@ -54,7 +54,9 @@ def _row(scheduled: Scheduled, context: PageContext) -> Row:
     return Row(call, cells, list(message_buttons(scheduled, context)))
 
 
-def message_buttons(scheduled: Scheduled, context: PageContext) -> Iterator[Button]:
+def message_buttons(
+    scheduled: Scheduled, context: PageContext, next_call: str = ""
+) -> Iterator[Button]:
     """Yield the buttons that the user may use on a scheduled message."""
     params = {"id": formatting.identifier(scheduled.id).text}
     hidden = {"id": scheduled.id, "back": "scheduled"}
@@ -91,22 +93,25 @@ def message_buttons(scheduled: Scheduled, context: PageContext) -> Iterator[Butt
             is_safe=True,
         )
     if context.permissions.act_in_bulk:
-        yield cancel_button(scheduled.id, scheduled.group, context)
+        yield cancel_button(scheduled.id, scheduled.group, context, next_call)
 
 
 def cancel_button(
-    message_id: str, group: str, context: PageContext, *, is_running: bool = False
+    message_id: str, group: str, context: PageContext, next_call: str, *, is_running: bool = False
 ) -> Button:
     """Return the button that cancels a waiting message or a running task."""
-    confirmation = _("The message will be permanently deleted without being delivered.")
+    confirmation = _("The message will be deleted without being delivered.")
     if is_running:
         confirmation = _("The task will be asked to stop, and won't be retried.")
+    if group != message_id:  # An ungrouped message's group is named after its id.
+        confirmation += " " + consequences.describe_continuation(next_call)
     return Button(
         action="cancel",
         queue=context.queue_name,
         label=_("Cancel message"),
         description=_("Cancel message %(id)s") % {"id": formatting.identifier(message_id).text},
         confirmation=confirmation,
+        note=consequences.describe_kept_arguments(context),
         fields=[reason_field()],
         # Cancelling is a queue action. Setting `Button.group` would post it as a group action.
         hidden={"id": message_id, "group": quote(group, errors="replace"), "back": "scheduled"},

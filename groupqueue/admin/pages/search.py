@@ -77,7 +77,7 @@ def get_blocks(context: PageContext) -> list[Block]:
     topic = Cell(_("Open as a task or topic"), link=context.url("topic", topic=text))
     return [
         Controls(buttons=(), links=[runs, topic]),
-        _summarize(blocks, [gap for queue_gaps in gaps.values() for gap in queue_gaps]),
+        *_summarize(blocks, [gap for queue_gaps in gaps.values() for gap in queue_gaps]),
         *blocks,
         _gaps_table(gaps),
     ]
@@ -147,19 +147,20 @@ def _find_name_gaps(result: SearchResult, related: RelatedMessages, link: str) -
         yield Gap(text % formatting.timestamp(related.history.since).text, is_permanent=True)
 
 
-def _summarize(blocks: list[Block], gaps: list[Gap]) -> Notice:
+def _summarize(blocks: list[Block], gaps: list[Gap]) -> list[Notice]:
+    """Return a notice if the search was incomplete or found nothing."""
     has_matches = any(isinstance(block, Table) for block in blocks)
     is_complete = all(gap.is_permanent for gap in gaps)
     hint = _("“Not searched”, below, lists what was left out.")
     if has_matches and is_complete:
-        return Notice(text=hint, style="quiet")
+        return []
     if has_matches:
         text = _("The search was incomplete, so there may be more matches.")
     elif is_complete:
         text = _("No matching groups, tasks, topics or messages were found.")
     else:
         text = _("No matches were found, but the search was incomplete.")
-    return Notice(text=text, details=[hint])
+    return [Notice(text=text, details=[hint])]
 
 
 def _gaps_table(gaps: dict[str, list[Gap]]) -> Table:

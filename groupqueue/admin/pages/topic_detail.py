@@ -29,6 +29,7 @@ from groupqueue.admin.components import (
     Table,
     numeric,
 )
+from groupqueue.admin.consequences import describe_kept_arguments
 from groupqueue.admin.error_redaction import should_redact
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.graphs import topic_graph
@@ -74,7 +75,7 @@ def get_blocks(context: PageContext) -> list[Block]:
         DefinitionList(id="summary", caption=_("Summary"), rows=_summary(details, context))
     )
     if context.permissions.act_in_bulk and not queue.skipped:
-        blocks.append(Controls(buttons=[*_buttons(details), _cancel_button(details)]))
+        blocks.append(Controls(buttons=[*_buttons(details), _cancel_button(details, context)]))
     blocks += option_blocks(details, limits, context)
     has_activity = any(statistics.strip() for statistics in details.minutes.values())
     if has_activity:
@@ -189,17 +190,19 @@ def _dead_letters_table(details: TopicDetails, context: PageContext) -> Table:
     return replace(table, next_link=link) if scan.letters or scan.cursor else table
 
 
-def _cancel_button(details: TopicDetails) -> Button:
+def _cancel_button(details: TopicDetails, context: PageContext) -> Button:
     topic = details.name
     warning = _(
-        "A worker will permanently delete its queued, delayed, retrying and halted"
-        " messages. Those that are running or still in the outbox are kept."
+        "A worker will delete its queued, delayed, retrying and halted messages. Those that are"
+        " running or still in the outbox are kept. Later messages of other tasks and topics"
+        " in the same groups will run without the deleted ones, unless their group is paused."
     )
     return Button(
         action="cancel-topic",
         label=_("Cancel waiting messages"),
         description=_("Cancel all waiting messages of %s") % formatting.plain(topic).text,
         confirmation=f"{describe_unfinished(details.unfinished)} {warning}",
+        note=describe_kept_arguments(context) if details.is_task else "",
         fields=[rate_field(), reason_field()],
         hidden={"topic": quote(topic, safe=""), "back": "jobs"},
     )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from groupqueue.core.calls.common import (
     MAX_LISTED_PER_CALL,
@@ -34,10 +34,15 @@ def read_history(
     return ScriptCall("read_history", prefix, arguments, HistoryPages._make, repeatable=True)
 
 
-def read_bodies(prefix: str, message_ids: Sequence[str]) -> ScriptCall[list[bytes]]:
-    """Read the message bodies of up to 500 finished tasks. The result may omit the last ones."""
+def read_bodies(
+    prefix: str, message_ids: Sequence[str], part: Literal["body", "entry"] = "body"
+) -> ScriptCall[list[bytes]]:
+    """Read the message body or the last status entry of up to 500 finished tasks.
+
+    The result may omit the last tasks.
+    """
     validate_batch_size(message_ids, MAX_LISTED_PER_CALL, "tasks")
-    arguments: list[Argument] = [len(message_ids), *message_ids]
+    arguments: list[Argument] = [len(message_ids), part, *message_ids]
     return ScriptCall("read_bodies", prefix, arguments, list, repeatable=True)
 
 

@@ -272,6 +272,11 @@ def stop_job(prefix: str, job_id: str) -> ScriptCall[bool]:
     )
 
 
+def claim_request(prefix: str, request: str, claim: int) -> ScriptCall[bool]:
+    """Record an operator's request. The result is False if another `claim` has recorded it."""
+    return ScriptCall("claim_request", prefix, (request, claim), decode_success, repeatable=True)
+
+
 def log_action(
     prefix: str,
     fields: Mapping[str, str],

@@ -477,6 +477,10 @@ async def _result(shard: Shard) -> Operation:
     return lambda: shard.transport.perform(calls.tasks.result(shard.prefix, "0" * 32))
 
 
+async def _claim_request(shard: Shard) -> Operation:
+    return lambda: shard.transport.perform(calls.operations.claim_request(shard.prefix, "p", 7))
+
+
 async def _note(shard: Shard) -> Operation:
     call = calls.operations.log_action(shard.prefix, {"verb": "pause"}, operation="p")
     return lambda: shard.transport.perform(call)
@@ -654,6 +658,7 @@ CASES = {
     "submit_job": Case("submit_job", _submit, ("job:id",)),
     "jobs": Case("jobs", _jobs, ("job:id", "followed:id")),
     "update_job": Case("update_job", _advance, ("job:id", "followed:id")),
+    "claim_request": Case("claim_request", _claim_request, ("publisher:p",)),
     "log_action": Case("log_action", _note, ("publisher:p",)),
     "audit_log": Case("audit_log", _actions),
     "record_task": Case("record_task", _record, ("result:" + "0" * 32,)),

@@ -1,0 +1,43 @@
+"""Sentences for confirmation dialogs, about what an action does besides removing a message."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import pairwise
+
+from django.utils.translation import gettext as _
+
+from groupqueue.admin.payload_display import call_cell
+from groupqueue.admin.request_state import PageContext
+from groupqueue.core.command_lines import format_short_command
+from groupqueue.core.inspection.snapshot import GroupView
+from groupqueue.core.inspection.stored_messages import StoredMessage
+
+
+def find_next_call(
+    group: GroupView, messages: Sequence[StoredMessage], message_id: str, context: PageContext
+) -> str:
+    """Return the call that follows a message on a page of its group, or "" if it isn't known."""
+    if group.width or group.is_started:  # A concurrent group's messages don't wait for each other.
+        return ""
+    for message, following in pairwise(messages):
+        if message.id == message_id:
+            return call_cell(following, context).text
+    return ""
+
+
+def describe_continuation(next_call: str = "") -> str:
+    """Say that a group goes on without a message."""
+    text = _("Later messages in its group will run without it, unless the group is paused.")
+    if next_call:
+        text += " " + _("The next one is %s.") % next_call
+    return text
+
+
+def describe_kept_arguments(context: PageContext) -> str:
+    """Say that deleting a task doesn't erase its arguments, and how to erase them."""
+    return _(
+        "If a task has a stored result, its arguments stay there until the result expires, and can"
+        " still be viewed and searched. To erase them sooner, run “%s”, which deletes the results"
+        " of all finished tasks in this queue."
+    ) % format_short_command(context.queue_name, "drop-results --older-than 0")
