@@ -23,7 +23,7 @@ def test_handler_names_the_equivalent_option():
         ("run_every", "'every'"),
         ("rate_limit", "concurrency.*group_queues rate"),
         ("soft_time_limit", "no soft limit"),
-        ("base", "functools.partial"),
+        ("base", "reusing the decorator"),
         ("throws", "on_error.*'fail'"),
         ("countdown", "delay="),
         ("colour", "queue, batch"),

@@ -67,8 +67,8 @@ _EQUIVALENTS = (
     (
         "base",
         "",
-        "share options with functools.partial(task, …), wrap the function in a decorator, and"
-        " replace hooks with signal receivers",
+        "share options by reusing the decorator that task(…) returns, wrap the function in another"
+        " decorator, and replace hooks with signal receivers",
     ),
     ("on_success on_failure", "", "use a signal, such as Django's task_finished for a task"),
     ("retry_jitter", "", "retry delays always have jitter"),

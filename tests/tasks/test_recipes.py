@@ -23,7 +23,8 @@ def test_wagtail_tasks_for_a_deleted_object_are_dead_lettered(
     define: Define, settings: Settings
 ) -> None:
     [block] = blocks((DOCS / "recipes/wagtail.md").read_text(), "python")
-    settings.TASKS = define(block.text).TASKS
+    backend = {"BACKEND": "groupqueue.tasks.GroupQueueBackend", "QUEUES": [], "OPTIONS": {}}
+    settings.TASKS = define(block.text, TASKS={"default": backend}).TASKS
     # Stub tasks with the same import paths and signatures as Wagtail's tasks.
     for module, name in (
         ("wagtail.tasks", "update_reference_index_task"),

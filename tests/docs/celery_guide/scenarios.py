@@ -157,9 +157,19 @@ def test_celery_message_is_forwarded():
     wait(lambda: (["forwarded"], {}) in get_calls("send_receipt"))
 
 
-def test_timeout_is_final():
-    result = finish(handlers.hang.enqueue())
+def test_saved_id_finds_the_result():
+    payment = tasks.start_payment(17)
 
-    assert result.status == "FAILED"
+    assert finish(tasks.charge.get_result(payment.result_id)).status == "SUCCESSFUL"
+
+
+def test_timeout_is_final_and_stops_the_chain():
+    with transaction.atomic():
+        results = handlers.hang.enqueue(), tasks.ship.enqueue("hung")
+
+    hung, shipped = map(finish, results)
+
+    assert (hung.status, hung.attempts) == ("FAILED", 1)
+    assert (shipped.status, shipped.attempts) == ("FAILED", 0)
     # The status is recorded before the message is settled.
     wait(lambda: "timeout" in [letter.reason for letter in get_queue().dead_letters().letters])

@@ -5,13 +5,14 @@ import json
 from unittest import mock
 
 import pytest
-from albums.tasks import create_album
+from albums.models import Photo
+from albums.tasks import create_album, record_failures, resize
 from articles.models import Article
 from articles.tasks import index
 from billing.models import Subscription
 from billing.views import webhook
 from catalog.tasks import import_products, set_price
-from django.db import transaction
+from django.db import connection, transaction
 from hooks.models import Endpoint
 from hooks.tasks import send
 from meters.handlers import record
@@ -19,9 +20,17 @@ from meters.models import Reading
 from orders.signals import order_paid
 from receipts.handlers import send_receipt
 
-from groupqueue import get_queue
+from groupqueue import HandlerTimeout, get_queue
+from groupqueue.tasks import cancel
 from groupqueue.testing import run_until_empty
 from tests.docs.examples.replicas import forbid_replica_reads
+
+
+@pytest.fixture
+def without_retries(settings):
+    """Use the retry settings of the Celery guide, which a recipe's options must override."""
+    policy = {"MAX_ATTEMPTS": 1, "TRANSIENT_RETRY_FOR": None, "ON_EXHAUSTED": "dead_letter"}
+    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | policy}
 
 
 def test_bad_and_repeated_readings_do_not_affect_others(transactional_db, groupqueue_server):
@@ -37,10 +46,57 @@ def test_bad_and_repeated_readings_do_not_affect_others(transactional_db, groupq
 @pytest.mark.parametrize("photos", [[], ["a.jpg", "b.jpg", "c.jpg"]])
 def test_album_is_finished_once_after_all_photos(db, groupqueue_server, capsys, photos):
     create_album(photos)
+    with forbid_replica_reads(), mock.patch("albums.tasks.make_thumbnail", print):
+        run_until_empty()
+    for photo in Photo.objects.all():
+        resize.call(photo.pk)  # As after a crash.
     run_until_empty()
 
-    *resized, last = capsys.readouterr().out.split()
-    assert (sorted(resized), last) == (photos, "finished")
+    *resized, last = capsys.readouterr().out.splitlines()
+    assert (sorted(resized), last) == (photos, "finished with 0 failed")
+
+
+def test_photo_is_resized_outside_a_transaction(transactional_db, groupqueue_server):
+    in_transaction = []
+
+    def make_thumbnail(name):
+        in_transaction.append(connection.in_atomic_block)
+
+    create_album(["a.jpg"])
+    with mock.patch("albums.tasks.make_thumbnail", make_thumbnail):
+        run_until_empty()
+
+    assert in_transaction == [False]
+
+
+def test_album_is_finished_after_its_parts_fail(transactional_db, groupqueue_server, capsys):
+    errors = {"broken": ValueError(), "slow": HandlerTimeout("timed out")}
+
+    def make_thumbnail(name):
+        if name in errors:
+            raise errors[name]
+
+    create_album(["good", "cancelled", *errors])
+    assert cancel(Photo.objects.get(name="cancelled").result_id)
+    record_failures.call()
+    assert Photo.objects.filter(status="waiting").count() == 3
+    with mock.patch("albums.tasks.make_thumbnail", make_thumbnail):
+        run_until_empty(advance_parked=True, raise_errors=False)
+    assert capsys.readouterr().out == ""
+
+    record_failures.call()
+    run_until_empty()
+
+    assert capsys.readouterr().out == "finished with 3 failed\n"
+
+
+def test_photo_without_a_result_counts_as_failed(db, groupqueue_server):
+    create_album(["a.jpg"])
+    Photo.objects.update(result_id="0" * 32)
+
+    record_failures.call()
+
+    assert Photo.objects.get().status == "failed"
 
 
 def test_failing_app_does_not_affect_the_other(db, groupqueue_server, capsys):
@@ -91,6 +147,16 @@ def test_buckets_are_fair_and_ordered(db, groupqueue_server, capsys):
     assert all(calls.index(f"large:{sku}:1") < calls.index(f"large:{sku}:2") for sku in range(40))
 
 
+def test_price_waits_for_a_failed_one(db, groupqueue_server, without_retries):
+    set_price.enqueue("shop", "a", 1)
+    set_price.enqueue("shop", "a", 2)
+
+    with mock.patch("catalog.tasks.print", side_effect=[ValueError, None]):
+        ran = run_until_empty(raise_errors=False)
+
+    assert ([failure.outcome for failure in ran.failures], ran.processed) == (["halt"], 0)
+
+
 def test_new_rows_are_read_from_the_primary(db, groupqueue_server):
     send.enqueue(Endpoint.objects.create(url="https://customer.example/hook").pk, {})
     article = Article.objects.create(text="new")
@@ -102,7 +168,7 @@ def test_new_rows_are_read_from_the_primary(db, groupqueue_server):
     assert (post.call_count, index.pop(article.pk)) == (1, "new")
 
 
-def test_first_event_is_retried_for_three_days(db, groupqueue_server):
+def test_first_event_is_retried_for_three_days(db, groupqueue_server, without_retries):
     endpoint = Endpoint.objects.create(url="https://customer.example/hook")
     send.enqueue(endpoint.pk, {"type": "paid"})
     send.enqueue(endpoint.pk, {"type": "shipped"})
