@@ -23,7 +23,7 @@ import redis
 
 from benchmarks import report
 from benchmarks.metrics import GROUPS, drain, envelopes, fill
-from benchmarks.server import Meter, running_server
+from benchmarks.server import Meter, Server, running_server
 from groupqueue.transport.redis import RedisTransport
 from support.servers import free_port, guardian, server_program, wait_until
 
@@ -98,15 +98,18 @@ def _time_fastest_slice(client: redis.Redis, case: Case, slices: int) -> float:
 def _count_instructions(slices: int) -> dict[Case, float]:
     """Return the instructions per message that the server executes outside the kernel."""
     counts = {}
-    with tempfile.TemporaryDirectory() as folder, _profiled_server(Path(folder)) as client:
-        for number, case in enumerate(CASES, 1):
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        profiled_server(Path(folder)) as server,
+        redis.Redis.from_url(server.url(), socket_timeout=60) as client,
+    ):
+        for index, case in enumerate(CASES):
             with _prepare(client, case) as run_slice:
                 client.echo("start")
                 for _ in range(slices):
                     run_slice()
                 client.echo("end")
-            [total] = re.findall(r"totals: (\d+)", Path(folder, f"counts.{2 * number}").read_text())
-            counts[case] = int(total) / slices / case.messages
+            counts[case] = read_instructions(Path(folder), index) / slices / case.messages
     return counts
 
 
@@ -128,8 +131,14 @@ def _prepare(client: redis.Redis, case: Case) -> Iterator[Callable[[], None]]:
         yield run_slice
 
 
+def read_instructions(folder: Path, index: int) -> int:
+    """Return the count between a pair of ECHO commands of `profiled_server`. The first is 0."""
+    [total] = re.findall(r"totals: (\d+)", (folder / f"counts.{2 * index + 2}").read_text())
+    return int(total)
+
+
 @contextlib.contextmanager
-def _profiled_server(folder: Path) -> Iterator[redis.Redis]:
+def profiled_server(folder: Path) -> Iterator[Server]:
     """Run a server that writes its instruction count to a numbered file at each ECHO."""
     port = free_port()
     command = [
@@ -151,7 +160,7 @@ def _profiled_server(folder: Path) -> Iterator[redis.Redis]:
         guardian.watch(process.pid)
         try:
             wait_until(is_up, "the server to start under Valgrind")
-            yield client
+            yield Server(port, socket=None)
         finally:
             process.kill()
             guardian.unwatch(process.pid)

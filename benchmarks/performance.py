@@ -49,6 +49,7 @@ PARTS = {
     "postgresql": ("workloads.comparison",),
     "peers": ("peers", "--payloads=flights"),
     "capacity": ("capacity",),
+    "task_capacity": ("workloads.task_capacity",),
     "latency": ("run", "--only", "idle_worker"),
     "idle": ("workloads.idle",),
     "durable": ("workloads.durable",),

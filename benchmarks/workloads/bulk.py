@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import sys
+from collections.abc import Iterator
+
+import redis
 
 from benchmarks import report
 from benchmarks.peers.catalogue import Peer
@@ -14,6 +18,7 @@ from benchmarks.workloads.deposit_job import Job
 from benchmarks.workloads.deposit_measurement import TIMEOUT_SECONDS, Figures
 from benchmarks.workloads.project import Project
 from benchmarks.workloads.servers import reset, running_servers
+from support.servers import wait_until
 
 
 def main() -> int:
@@ -42,13 +47,31 @@ def main() -> int:
 
 
 def measure(contender: Peer, environment: Environment, project: Project, scale: float) -> Figures:
-    """Enqueue one task for each account, without a worker."""
+    """Enqueue one task for each account. No worker handles them."""
     count = max(1, round(dict(contender.options)["tasks"] * scale))
     job = Job("", count, 1, options=contender.options, role="enqueue")
     reset(project)
-    with running(configure(project, contender).apply_to(environment), job) as publisher:
-        cpu_seconds = publisher.read_result(TIMEOUT_SECONDS)["cpu_seconds"]
+    environment = configure(project, contender).apply_to(environment)
+    with contextlib.ExitStack() as stack:
+        if "relay" in dict(contender.options):
+            _enqueue(environment, job._replace(accounts=1))  # Creates the relay's tables.
+            stack.enter_context(_running_relay(environment, job, project))
+        cpu_seconds = _enqueue(environment, job)
     return {"tasks": count, "cpu_us": cpu_seconds / count * 1e6}
+
+
+def _enqueue(environment: Environment, job: Job) -> float:
+    with running(environment, job) as publisher:
+        return float(publisher.read_result(TIMEOUT_SECONDS)["cpu_seconds"])
+
+
+@contextlib.contextmanager
+def _running_relay(environment: Environment, job: Job, project: Project) -> Iterator[None]:
+    """Run a worker's relay. Without one, each task beyond 1,000 takes a second statement."""
+    command = (environment.command[0], "-m", "benchmarks.workloads.relay", "default")
+    with running(environment._replace(command=command), job), redis.from_url(project.url) as client:
+        wait_until(lambda: client.keys("*:relay:*"), "the relay to start")
+        yield
 
 
 if __name__ == "__main__":

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 from benchmarks.workloads import deposits
 from benchmarks.workloads.models import Note
 from groupqueue.tasks import task
@@ -15,6 +17,18 @@ def deposit(account: int, number: int) -> None:
 @task
 def deposit_unordered(account: int, number: int) -> None:
     deposits.deposit(account, number)
+
+
+@task(group="group-{group}")
+def write(group: int, number: int) -> None:  # noqa: ARG001
+    Note.objects.create(number=number)
+
+
+@task
+def occupy(note_id: int) -> None:
+    """Keep a thread busy until a note is deleted."""
+    while Note.objects.filter(pk=note_id).exists():
+        time.sleep(0.05)
 
 
 @task(group="group-{group}", once=True)

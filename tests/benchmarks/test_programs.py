@@ -247,12 +247,24 @@ def test_capacity_benchmark_runs_without_valgrind(
 @pytest.mark.skipif(not find_program("initdb"), reason="needs initdb")
 @pytest.mark.extended
 def test_bulk_benchmark_measures_the_publisher(tmp_path: Path) -> None:
-    options = ("--only=*a group each", "--scale=0.01", "--rounds=1")
+    options = ("--only", "`enqueue()*", "*a group each", "--scale=0.01", "--rounds=1")
     report = run_benchmark("workloads.bulk", tmp_path / "report.json", *options)
 
-    [[figures]] = report["rounds"].values()
-    assert figures["tasks"] == 200
-    assert figures["cpu_us"] > 0
+    rows = [figures for [figures] in report["rounds"].values()]
+    assert [figures["tasks"] for figures in rows] == [20, 200]
+    assert all(figures["cpu_us"] > 0 for figures in rows)
+    assert_page_has_markers(report, tmp_path)
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not find_program("initdb"), reason="needs initdb")
+@pytest.mark.extended
+def test_task_capacity_benchmark_measures_the_server(tmp_path: Path) -> None:
+    options = ("--scale=0.02", "--rounds=1")
+    report = run_benchmark("workloads.task_capacity", tmp_path / "report.json", *options)
+
+    [[alone, under_load]] = report["figures"]["cpu_seconds"]
+    assert min(alone, under_load) > 0
     assert_page_has_markers(report, tmp_path)
 
 
