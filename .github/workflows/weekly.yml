@@ -1,5 +1,5 @@
 # The checks that are too long for every change: the extended tests, coverage, every server and
-# transport, and Python for Windows under wine.
+# transport, Python for Windows under wine, and prereleases of Django and redis-py.
 name: Weekly
 
 on:
@@ -24,3 +24,17 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
       - run: make test-all
+
+  prereleases:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    container:
+      image: python:3.11-bookworm
+      options: --init --shm-size=1g
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      - run: make prereleases

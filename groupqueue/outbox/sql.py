@@ -64,9 +64,9 @@ def execute(using: str, sql: str, values: Sequence[Any] = (), settings: Settings
             _run(connection, cursor, sql, values, settings)
             return int(cursor.rowcount)
     except Exception:
-        # Entering this context manager only after an error saves its cost on every other call.
-        with transaction.mark_for_rollback_on_error(using):
-            raise
+        if connection.in_atomic_block:
+            transaction.set_rollback(True, using)
+        raise
 
 
 def insert(using: str, sql: str, values: Sequence[Any]) -> int:

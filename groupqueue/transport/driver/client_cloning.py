@@ -172,7 +172,7 @@ def _clone_sentinel(client: Any) -> Any:
     """Return a client for the monitor's threads. It is sync unless it has async-only options."""
     if not is_async(client):
         return clone_client(client)
-    if not client.connection_pool.connection_kwargs.get("credential_provider"):
+    if not client.get_connection_kwargs().get("credential_provider"):
         with suppress(InvalidArgument):
             return clone_client(to_sync_client(client))
     return clone_async_client(client)

@@ -42,7 +42,7 @@ def cluster_from_url(url: str, path: str) -> Cluster:
     if scheme == "redis" and re.search(r"[?&]ssl_", tail):
         raise ConfigurationError(f"{path} has TLS options, which require rediss+cluster://")
     template = from_url(f"{scheme}://{user}{at}node{tail}", path)
-    if template.connection_pool.connection_kwargs.get("db"):
+    if template.get_connection_kwargs().get("db"):
         raise ConfigurationError(
             f"{path} selects a database, but queues on a cluster must use database 0"
         )

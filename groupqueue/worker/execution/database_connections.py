@@ -19,7 +19,7 @@ from typing import Any
 
 from asgiref.sync import sync_to_async
 from django.core.exceptions import ImproperlyConfigured
-from django.db import Error, connections
+from django.db import Error, connections, reset_queries
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 from django.db.transaction import TransactionManagementError
@@ -106,8 +106,8 @@ def clean_connections() -> None:
         return
     should_reconnect = failover.should_reconnect()
     _thread.has_queried = False
+    reset_queries()
     for connection in connections.all(initialized_only=True):
-        connection.queries_log.clear()
         try:
             _clean(connection, should_reconnect=should_reconnect)
         except Exception:
