@@ -68,7 +68,7 @@ class Project:
             with path.open("a" if block.is_appended else "w") as file:
                 file.write(block.text.replace("from django.tasks", f"from {TASKS_PACKAGE}"))
 
-    def run(self, command: str, *extra_arguments: str) -> str:
+    def run(self, command: str, *extra_arguments: str, with_stderr: bool = False) -> str:
         """Run a `python` or `django-admin` command and return its output."""
         program, *arguments = shlex.split(command)
         result = run_python(
@@ -79,7 +79,7 @@ class Project:
             env=self.environment,
         )
         assert result.returncode == 0, f"{command}\n{result.stdout}{result.stderr}"
-        return result.stdout
+        return result.stdout + result.stderr if with_stderr else result.stdout
 
     def shell(self, code: str) -> str:
         """Run code in the Django shell and return its output."""

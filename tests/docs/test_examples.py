@@ -105,8 +105,8 @@ def test_transport_example_runs_without_django(default_client: redis.Redis, defa
 def test_publishing_examples_store_the_expected_messages(
     transactional_db: None, default_client: redis.Redis
 ):
-    for page in ("publishing", "delays", "concurrency"):
-        run_examples(DOCS / f"how-to/{page}.md")
+    for page in ("how-to/publishing", "reference/scheduling", "reference/concurrency"):
+        run_examples(DOCS / f"{page}.md")
 
     def topics(group: str) -> list[str]:
         elements = default_client.lrange(f"gq:{{default:0}}:q:{group}", 0, -1)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from pathlib import Path
 
@@ -11,32 +10,28 @@ import redis
 
 from groupqueue.common import key_prefix_for_tests
 from support.servers import Server, start_server
+from tests.docs import tutorial
 from tests.docs.project import SETTINGS_BLOCK, Project
 from tests.markdown import DOCS, README, Block, blocks, section
 
-TUTORIAL = DOCS / "tutorial.md"
+TUTORIAL = tutorial.PAGE
 PRODUCTION = DOCS / "production.md"
 TESTING = DOCS / "how-to/testing.md"
 EXPORT = DOCS / "recipes/export-page.md"
-
-POST = """
-from django.test import Client
-client = Client(enforce_csrf_checks=True, SERVER_NAME="127.0.0.1")
-for path in {paths}:
-    response = client.post(path)
-    assert response.status_code == 200, response.content
-    assert len(response.json()["task"]) >= 32
-"""
 
 OPEN_ADMIN = """
 from django.contrib.auth.models import User
 from django.test import Client
 client = Client(SERVER_NAME="127.0.0.1")
 client.force_login(User.objects.create_superuser("admin"))
-assert "Group queues" in client.get("/admin/").content.decode()
-page = client.get("/admin/groupqueue/groupqueue/")
-assert page.status_code == 200
-print("<dt>Succeeded</dt>" in page.content.decode())
+for path, texts in {
+    "": ["Halted groups: 1"],
+    "errors/": ["KeyError", "shop/tasks.py:9"],
+    "groups/": ["order-2"],
+    "group/?group=order-2": ["Retry now", "RATES[currency]", "ship(2)"],
+}.items():
+    page = client.get(f"/admin/groupqueue/groupqueue/{path}").content.decode()
+    assert [text for text in texts if text not in page] == [], path
 """
 
 POLL_OUTBOX = """
@@ -46,11 +41,7 @@ logging.basicConfig(stream=sys.stdout)
 TableRelay("default", "default", "worker").poll(leader_only=False)
 """
 
-ENQUEUE = """
-from shop.tasks import update_order
-for status in ("paid", "shipped"):
-    update_order.enqueue(17, status)
-"""
+PLACE_ORDER = 'from shop.orders import place_order; place_order(4, 10, "EUR")'
 
 
 def test_pages_print_the_same_settings() -> None:
@@ -60,6 +51,13 @@ def test_pages_print_the_same_settings() -> None:
     assert SETTINGS_BLOCK in readme
     assert blocks(section(TUTORIAL, "Create a project"), "python") == readme
     assert list(names["GROUPQUEUE"]["default"]) == ["CONNECTION", "PRESET", "BACKGROUND_SEND"]
+
+
+def test_readme_quotes_the_tutorial() -> None:
+    [excerpt] = blocks(README.read_text(), "text")
+    [output] = blocks(section(TUTORIAL, "Make a charge fail"), "text")
+
+    assert set(excerpt.text.splitlines()) < set(output.text.splitlines())
 
 
 def test_only_commands_that_need_redis_fail_in_production_without_its_url(project: Project) -> None:
@@ -113,17 +111,45 @@ def _follow_readme(project: Project) -> None:
 
 
 def _follow_tutorial(project: Project) -> None:
-    text = TUTORIAL.read_text().partition("## Write a task")[2]  # Where the README's readers join.
-    _runserver, worker, *requests = _get_commands(TUTORIAL, "Run a worker")
-    project.write(*blocks(text, "python"))
-    project.shell(POST.format(paths=[request.partition(":8000")[2] for request in requests]))
+    tasks, orders = blocks(section(TUTORIAL, "Write two tasks"), "python")
+    [worker] = _get_commands(TUTORIAL, "Run them in order")
+    project.write(tasks, orders)
 
-    output = project.run(worker, "--burst")
+    project.shell(tutorial.get_shell_input("Run them in order"))
+    output = project.run(worker, "--burst", with_stderr=True)
+    _assert_prints(output, "Run them in order", order=1)
 
-    assert re.findall(r"(?m)^order 17 .*", output) == blocks(text, "text")[0].text.splitlines()
-    assert project.shell(OPEN_ADMIN).strip() == "True"
-    for command in _get_commands(TUTORIAL, "Inspect the queue"):
-        project.run(command)
+    project.shell(tutorial.get_shell_input("Make a charge fail"))
+    output = ""
+    while " halted " not in output:  # A burst may end before the next retry is due.
+        output += project.run(worker, "--burst", with_stderr=True)
+    _assert_prints(output, "Make a charge fail", order=3)
+    expected = tutorial.get_output("Make a charge fail", only="attempt 1|halted|retry order-2")
+    assert set(expected) <= set(tutorial.normalize(output))
+    assert "Shipped order 2" not in output
+
+    explain, _createsuperuser, _runserver = _get_commands(TUTORIAL, "Find the cause")
+    explanation = project.run(explain).partition("No worker is running")[0]  # The reader's is.
+    assert tutorial.normalize(explanation) == tutorial.get_output("Find the cause")
+    project.shell(OPEN_ADMIN)
+
+    [test_command] = _get_commands(TUTORIAL, "Test the fix")
+    project.write(*blocks(section(TUTORIAL, "Test the fix"), "python"))
+    with pytest.raises(AssertionError, match="KeyError: 'GBP'"):
+        project.run(test_command)
+
+    [retry] = _get_commands(TUTORIAL, "Fix it and retry")
+    tutorial.add_missing_rate(project.directory)
+    project.run(retry)
+    output = project.run(worker, "--burst", with_stderr=True)
+    _assert_prints(output, "Fix it and retry", order=2)
+
+
+def _assert_prints(output: str, heading: str, *, order: int) -> None:
+    """Compare the tasks' lines, and then the worker's, because they go to different streams."""
+    for pattern in (f"order {order}", f"order-{order}"):
+        expected = tutorial.get_output(heading, only=pattern)
+        assert tutorial.normalize(output, only=pattern) == expected
 
 
 def _follow_production_page(project: Project, server: Server) -> None:
@@ -136,15 +162,14 @@ def _follow_production_page(project: Project, server: Server) -> None:
     project.run(check, "--fail-level", "WARNING")
     project.run(worker)
     project.run(strict_doctor)
-    project.shell(ENQUEUE)
+    project.shell(PLACE_ORDER)
     with redis.Redis.from_url(server.url) as client:
         client.flushall()
 
     output = project.run(worker)
 
-    assert re.findall(r"(?m)^order 17 .*", output) == ["order 17 is paid", "order 17 is shipped"]
-    listing = json.loads(project.run("python manage.py group_queues schedule --json"))
-    assert [schedule["topic"] for schedule in listing["schedules"]] == ["shop.tasks.clean_up"]
+    printed = re.findall(r"(?m)^(?:Charged|Shipped) .*", output)
+    assert printed == ["Charged 10.00 euros for order 4", "Shipped order 4"]
     del project.environment["REDIS_URL"]
 
 
@@ -158,7 +183,8 @@ def _follow_testing_page_and_export_recipe(project: Project) -> None:
 
     output = project.run("python manage.py test")
 
-    assert f"Found {text.count('    def test_')} test(s)" in output
+    count = (TUTORIAL.read_text() + text).count("    def test_")
+    assert f"Found {count} test(s)" in output
 
 
 def _get_commands(page: Path, heading: str) -> list[str]:

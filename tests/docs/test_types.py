@@ -12,6 +12,7 @@ import pytest
 from tests.markdown import DOCS, README, ROOT, blocks
 
 PAGES = [README, DOCS / "tutorial.md", *DOCS.glob("how-to/*.md"), *DOCS.glob("recipes/*.md")]
+PAGES += [DOCS / "reference/concurrency.md", DOCS / "reference/scheduling.md"]
 PAGES.remove(DOCS / "recipes/tenants.md")  # django-tenants adds untyped attributes to connections.
 # The examples use the project's own models and functions without defining them, and a page may
 # show several versions of one function.
@@ -28,7 +29,7 @@ ANY_ATTRIBUTE = "import typing\ndef __getattr__(name: str) -> typing.Any: ...\n"
 
 def write_examples(page: Path, directory: Path) -> None:
     """Write a page's examples to a package of their own, after those of the README."""
-    package = "page_" + page.stem.lower().replace("-", "_")
+    package = re.sub(r"\W", "_", f"page_{page.relative_to(ROOT).with_suffix('')}".lower())
     examples = blocks(page.read_text("utf-8"), "python")
     if page != README:
         examples = [*blocks(README.read_text("utf-8"), "python"), *examples]

@@ -102,7 +102,9 @@ def test_default_logging_mails_the_last_failure_from_django_6(shop: Project):
 def test_only_one_process_listens_for_debugpy(shop: Project):
     # debugpy isn't a test dependency.
     debugpy = Block("python", "# debugpy.py\ndef listen(port): print('listening on', port)\n")
-    install(shop, debugpy, *blocks(section(DOCS / "how-to/developing.md", "Debugging"), "python"))
+    install(
+        shop, debugpy, *blocks(section(DOCS / "reference/development.md", "Debuggers"), "python")
+    )
     shop.environment["DEBUGPY"] = "1"
 
     assert shop.run(WORKER).count("listening on 5678") == 1

@@ -1,10 +1,12 @@
-"""Check docs/how-to/tasks.md against the code."""
+"""Check the guide and the reference for tasks against the code."""
 
 from __future__ import annotations
 
 import ast
 import enum
+import json
 import shlex
+import sys
 from datetime import timedelta
 from typing import Any
 from unittest import mock
@@ -12,6 +14,7 @@ from unittest import mock
 import pytest
 from django.db import transaction
 from django.http import QueryDict
+from django.test import RequestFactory
 from django.utils import timezone
 from django.utils.safestring import mark_safe
 
@@ -19,7 +22,7 @@ from groupqueue import Retry, get_queue
 from groupqueue.conf.schema import TASK_KEYS
 from groupqueue.testing import run_until_empty
 from tests.management.conftest import run_cli
-from tests.markdown import DOCS, blocks, coded, rows
+from tests.markdown import DOCS, blocks, coded, rows, section
 from tests.tasks.conftest import Define
 from tests.tasks.test_concurrency import claim_all, configure_queue
 
@@ -28,7 +31,8 @@ Source = enum.Enum("Source", {"SHOP": "shop"}, type=str)
 
 
 def test_options_table_matches_defaults() -> None:
-    table = {coded(key)[0]: coded(default)[0] for key, default, _ in rows(PAGE, "Options")}
+    options = rows(DOCS / "reference/tasks.md", "Backend options")
+    table = {coded(key)[0]: coded(default)[0] for key, default, _ in options}
 
     assert {name: ast.literal_eval(default) for name, default in table.items()} == {
         name: key.default for name, key in TASK_KEYS.items()
@@ -54,6 +58,31 @@ def test_example_of_argument_types_runs(define: Define, finished: list[Any]) -> 
     run_until_empty()
 
     assert finished[0].return_value == "14.90 is due on 01 May"
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.usefixtures("default_client")
+def test_example_view_enqueues_its_task(define: Define, rf: RequestFactory) -> None:
+    shop = define(blocks(PAGE.read_text(), "python")[0].text)
+    [view] = blocks(section(PAGE, "Enqueuing in a transaction"), "python")
+    with mock.patch.dict(sys.modules, {"shop.tasks": shop}):
+        pay = view.run()["pay"]
+
+    task_id = json.loads(pay(rf.post("/"), 17).content)["task"]
+    run_until_empty()
+
+    assert shop.charge.get_result(task_id).return_value == "order 17 has paid 2.50"
+
+
+@pytest.mark.usefixtures("default_client")
+def test_example_of_the_context_runs(define: Define) -> None:
+    [example] = blocks(section(PAGE, "The task's context"), "python")
+    result = define(example.text).notify_warehouse.enqueue(17)
+
+    run_until_empty()
+
+    result.refresh()
+    assert result.return_value == f"call {result.id}, attempt 1, for order 17"
 
 
 @pytest.mark.usefixtures("default_client")
@@ -89,7 +118,7 @@ def test_table_of_conversions_shows_what_arrives(define: Define) -> None:
 
 @pytest.mark.usefixtures("default_client")
 def test_split_limit_for_urgent_calls_adds_up(define: Define) -> None:
-    table = rows(DOCS / "how-to/concurrency.md", "With other features")
+    table = rows(DOCS / "reference/concurrency.md", "With other features")
     [advice] = [effect for feature, effect in table if feature == "`priority`"]
     declared, using = coded(advice)
     job = define(f"@task({declared})\ndef job(): ...").job

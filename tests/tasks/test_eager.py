@@ -184,7 +184,7 @@ DIFFERENCES = {
 
 
 def test_each_documented_difference_has_a_scenario():
-    table = rows(DOCS / "how-to/testing.md", "Differences from production")
+    table = rows(DOCS / "reference/testing.md", "Differences from production")
 
     assert [feature for feature, _, _ in table] == list(DIFFERENCES)
 

@@ -1,6 +1,6 @@
 """Compare each way of running a task in place with a real worker.
 
-`get_expected` has the only differences. docs/how-to/testing.md lists them too.
+`get_expected` has the only differences. docs/reference/testing.md lists them too.
 """
 
 from __future__ import annotations

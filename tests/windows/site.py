@@ -83,10 +83,15 @@ class Site:
         self.run("python -m django startproject mysite .")
         _install, startapp, *_ = get_commands(README, "Getting started")
         self.run(startapp)
-        tutorial = TUTORIAL.read_text("utf-8").partition("## Write a task")[2]
-        for block in blocks(README.read_text("utf-8") + tutorial, "python"):
-            if block.path:
+        self.write(README.read_text("utf-8") + section(TUTORIAL, "Write two tasks"))
+
+    def write(self, text: str) -> None:
+        """Write the examples in a page's text to the files that they name."""
+        for block in blocks(text, "python"):
+            if block.is_appended:
                 self.append(block.path, block.text)
+            elif block.path:
+                (self.folder / block.path).write_text(block.text, "utf-8")
 
     def append(self, name: str, code: str) -> None:
         with (self.folder / name).open("a", encoding="utf-8") as file:

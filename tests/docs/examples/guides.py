@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
-from delays.tasks import remind_soon, schedule_reminder
+from delays.tasks import cancel_reminder, postpone_reminder, remind_soon, schedule_reminder
 from django.contrib.auth.models import User
 from django.core.management import call_command
 from django.db import transaction
@@ -15,7 +15,6 @@ from retries.tasks import import_upload, send_invoice, send_newsletter, send_rec
 
 from groupqueue import get_queue
 from groupqueue.outbox.models import OutgoingMessage
-from groupqueue.tasks import cancel
 from groupqueue.testing import run_until_empty
 from tests.docs.examples.replicas import forbid_replica_reads
 
@@ -96,8 +95,8 @@ def test_delayed_task_waits_and_can_be_rescheduled_or_cancelled():
     rescheduled, cancelled = schedule_reminder(booking), schedule_reminder(booking)
     assert run_until_empty().processed == 0
 
-    assert get_queue().reschedule(rescheduled.id, delay="1h")
-    assert cancel(cancelled)
+    assert postpone_reminder(rescheduled.id)
+    assert cancel_reminder(cancelled.id)
 
     assert get_queue().scheduled().messages[0].due_at < rescheduled.task.run_after
     assert run_until_empty(advance_parked=True).processed == 1
