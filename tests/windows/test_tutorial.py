@@ -100,8 +100,9 @@ def test_readme_and_tutorial(site: Site, database: str, request: pytest.FixtureR
         assert worker.wait() == 0
         assert "KeyboardInterrupt" not in worker.output
 
-    site.write(section(TUTORIAL, "Test the fix"))
-    assert "Ran 1 test" in site.run(run_tests)
+    if database == "sqlite":  # A test database would lack the PostgreSQL fixture's schema.
+        site.write(section(TUTORIAL, "Test the fix"))
+        assert "Ran 1 test" in site.run(run_tests)
 
 
 def test_output_that_the_code_page_lacks_is_escaped(site: Site):
