@@ -21,12 +21,12 @@ from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.transport.connections import get_transport
-from groupqueue.worker.board import Board
 from groupqueue.worker.dispatch.shard_client import MAX_IDLE_SECONDS, ShardClient
 from groupqueue.worker.dispatch.shard_rotation import ShardRotation
 from groupqueue.worker.lease_table import LeaseTable
 from groupqueue.worker.leases import Source
 from groupqueue.worker.options import ClaimShares, WorkerOptions
+from groupqueue.worker.scoreboard import Scoreboard
 from groupqueue.worker.services.heartbeats import HEARTBEAT_SECONDS, REGISTRY_TTL_MS
 
 # The same number of fields as in a real worker's heartbeat.
@@ -43,8 +43,8 @@ class Fleet:
         self.wakeup_fetches = 0
         self.handlers_block = False
         """Whether workers stay busy indefinitely after claiming a message."""
-        self.board = Board()
-        """Shared by all workers, because each board reserves a large address range."""
+        self.scoreboard = Scoreboard()
+        """Shared by all workers, because each scoreboard reserves a large address range."""
         self._address = urlsplit(url)
         self._selector = selectors.DefaultSelector()
         self._free: list[socket.socket] = []
@@ -84,12 +84,12 @@ class Fleet:
         self._selector.register(connection, selectors.EVENT_READ, callback)
 
     def close(self) -> None:
-        """Close the wake-up connections and the board."""
+        """Close the wake-up connections and the scoreboard."""
         waiting = [cast(socket.socket, key.fileobj) for key in self._selector.get_map().values()]
         for connection in (*self._free, *waiting):
             connection.close()
         self._selector.close()
-        self.board.close()
+        self.scoreboard.close()
 
 
 class SimulatedWorker:
@@ -99,7 +99,7 @@ class SimulatedWorker:
         self.is_busy = False
         self._fleet, self._name = fleet, name
         self._wakes_at = 0.0
-        self._table = LeaseTable(board=fleet.board)
+        self._table = LeaseTable(scoreboard=fleet.scoreboard)
         self._rotation = ShardRotation(
             ShardClient(
                 Source(fleet.config, 0, visibility_seconds=3600),

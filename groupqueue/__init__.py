@@ -18,10 +18,12 @@ if TYPE_CHECKING:
     from groupqueue.core.inspection.dead_letters import DeadLetter as DeadLetter
     from groupqueue.core.inspection.dead_letters import DeadLetterFilter as DeadLetterFilter
     from groupqueue.core.inspection.dead_letters import DeadLetterPage as DeadLetterPage
+    from groupqueue.core.inspection.error_summary import ErrorOverview as ErrorOverview
     from groupqueue.core.inspection.explanations import Explanation as Explanation
     from groupqueue.core.inspection.group_ranking import RankedGroups as RankedGroups
+    from groupqueue.core.inspection.halted_group_finder import HaltFilter as HaltFilter
+    from groupqueue.core.inspection.message_finder import SearchResult as SearchResult
     from groupqueue.core.inspection.message_status import MessageStatus as MessageStatus
-    from groupqueue.core.inspection.search import SearchResult as SearchResult
     from groupqueue.core.inspection.snapshot import GroupView as GroupView
     from groupqueue.core.inspection.snapshot import HeldGroups as HeldGroups
     from groupqueue.core.inspection.snapshot import Snapshot as Snapshot
@@ -41,8 +43,6 @@ if TYPE_CHECKING:
     from groupqueue.core.operations.audit_log import Action as Action
     from groupqueue.core.operations.bulk_jobs import BulkJob as BulkJob
     from groupqueue.core.operations.bulk_jobs import JobView as JobView
-    from groupqueue.core.operations.error_summary import ErrorOverview as ErrorOverview
-    from groupqueue.core.operations.halted_group_search import HaltFilter as HaltFilter
     from groupqueue.core.operations.integrity import Fault as Fault
     from groupqueue.core.operations.integrity import IntegrityReport as IntegrityReport
     from groupqueue.exceptions import CallEnded as CallEnded
@@ -81,7 +81,7 @@ export_lazily(
         "core.inspection.explanations": "Explanation",
         "core.inspection.group_ranking": "RankedGroups",
         "core.inspection.message_status": "MessageStatus",
-        "core.inspection.search": "SearchResult",
+        "core.inspection.message_finder": "SearchResult",
         "core.inspection.snapshot": "GroupView HeldGroups Snapshot TierView WorkerView",
         "core.inspection.stored_messages": "MessagePage Scheduled ScheduledPage StoredMessage",
         "core.inspection.topic_backlog": "TopicBacklog",
@@ -90,8 +90,8 @@ export_lazily(
         "core.messages": "Lease Message Outgoing",
         "core.operations.audit_log": "Action",
         "core.operations.bulk_jobs": "BulkJob JobView",
-        "core.operations.error_summary": "ErrorOverview",
-        "core.operations.halted_group_search": "HaltFilter",
+        "core.inspection.error_summary": "ErrorOverview",
+        "core.inspection.halted_group_finder": "HaltFilter",
         "core.operations.integrity": "Fault IntegrityReport",
         "handlers": "Handler handler",
         "publishing": "apublish apublish_many publish publish_many",

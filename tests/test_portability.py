@@ -31,7 +31,7 @@ GUARDED_NAMES = {
     "common/fork_safety.py": {"os.register_at_fork"},
     "core/identifiers.py": {"os.register_at_fork"},
     "transport/embedded/__init__.py": {"os.geteuid"},
-    "worker/board.py": {"os.pread"},
+    "worker/scoreboard.py": {"os.pread"},
     "worker/child.py": {
         "os.register_at_fork",
         "signal.SIGHUP",

@@ -11,7 +11,7 @@ import pytest
 import redis
 
 from groupqueue import get_queue, handler, publish, registry
-from groupqueue.actions.problems import find_problems
+from groupqueue.reports.problems import find_problems
 from support.servers import Server
 from tests.management.conftest import run_cli
 

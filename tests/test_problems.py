@@ -25,9 +25,6 @@ from django.test import Client
 
 import groupqueue
 from groupqueue import handler, publish, registry
-from groupqueue.actions.autoscaling import count_due_work
-from groupqueue.actions.problems import Problem, find_problems, reading
-from groupqueue.actions.problems.rules import failures, workers
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.inspection.snapshot import encode_running
@@ -40,6 +37,9 @@ from groupqueue.monitoring import responses
 from groupqueue.outbox import backlog
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.periodic import run_now, upcoming
+from groupqueue.reports.autoscaling import count_due_work
+from groupqueue.reports.problems import Problem, find_problems, reading
+from groupqueue.reports.problems.rules import failures, workers
 from groupqueue.transport.diagnostics import preflight
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.transport.scripts import Script

@@ -7,11 +7,11 @@ from collections.abc import Callable
 
 import pytest
 
-from groupqueue.actions.problems import find_problems
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.messages import Lease
 from groupqueue.core.topic_statistics import TopicStats
+from groupqueue.reports.problems import find_problems
 from groupqueue.transport.redis import RedisTransport, raw_envelope
 from tests.test_problems import Site, make_overdue, site  # noqa: F401 - a fixture
 

@@ -1,4 +1,4 @@
-"""Operator actions shared by the admin and the `group_queues` command.
+"""What operators change, from the admin or `group_queues`. What they read is in `reports`.
 
 An action is a function that takes an `ActionContext` and parsed arguments, changes the queue,
 records the change in the audit log and returns an `ActionResult`. Callers handle permissions,

@@ -12,20 +12,20 @@ from django.utils.translation import ngettext
 
 from groupqueue import conf
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
-from groupqueue.actions.declared_tasks import is_declared_task
 from groupqueue.common.time_formats import format_time
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, ScriptCall
 from groupqueue.core.inspection.dead_letter_ids import entry_sort_key, parse_cutoff
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
+from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.operations import foreground_bulk_runner
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobKind
-from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.queues import Queue
+from groupqueue.reports.declared_tasks import is_declared_task
 from groupqueue.transport.flows import perform_flow
 
 MAX_ENTRIES_SHOWN = 3

@@ -7,12 +7,12 @@ import contextlib
 from django.utils.translation import gettext as _
 
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
-from groupqueue.actions.message_details import find_message
 from groupqueue.actions.scheduled_messages import find_scheduled_group
 from groupqueue.core.message_validation import validate_group
 from groupqueue.exceptions import InvalidArgument
 from groupqueue.queues import Queue
 from groupqueue.queues.cancellation import CancelStatus, cancel_message
+from groupqueue.reports.message_details import find_message
 
 MAX_SEARCH_CALLS = 100
 

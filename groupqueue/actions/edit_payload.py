@@ -14,19 +14,19 @@ from django.utils.crypto import salted_hmac
 from django.utils.translation import gettext as _
 
 from groupqueue import conf
+from groupqueue.actions import payload_changes
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
 from groupqueue.core import calls
 from groupqueue.core.codec import Codec, Content
 from groupqueue.core.delivery import Delivery
+from groupqueue.core.inspection.halted_group_finder import read_halted_head
 from groupqueue.core.messages import Lease
-from groupqueue.core.operations.halted_group_search import read_halted_head
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import InvalidArgument, PayloadTooLarge
 from groupqueue.handlers import Handler, registered
 from groupqueue.handlers.validation import validate_payload
-from groupqueue.payloads import changes
-from groupqueue.payloads.visibility import get_visible_data
 from groupqueue.queues import Queue
+from groupqueue.reports.payload_visibility import get_visible_data
 from groupqueue.worker import tasks
 
 TASK_FIELDS = {"args": list, "kwargs": dict}
@@ -69,7 +69,7 @@ class EditableMessage:
     @property
     def text(self) -> str:
         """`value` as JSON."""
-        return changes.format_json(self.value, indent=2)
+        return payload_changes.format_json(self.value, indent=2)
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,17 +77,17 @@ class Revision:
     """A valid new body for a message, and how its payload differs from the stored one."""
 
     body: bytes
-    differences: Sequence[changes.Change]
+    differences: Sequence[payload_changes.Change]
 
     @property
     def diff(self) -> str:
         """The differences, with one line for each old or new value."""
-        return changes.format_diff(self.differences)
+        return payload_changes.format_diff(self.differences)
 
     @property
     def removed_keys(self) -> list[str]:
         """The keys that only the stored payload has."""
-        return changes.get_removed_keys(self.differences)
+        return payload_changes.get_removed_keys(self.differences)
 
     @property
     def warning(self) -> str:
@@ -111,7 +111,7 @@ def read(
     content = _decode_if_json(lease.payload, config.codec)
     if content is None:
         return _reject("unsupported", group)
-    visible = get_visible_data(queue.name, content).get("payload", changes.MISSING)
+    visible = get_visible_data(queue.name, content).get("payload", payload_changes.MISSING)
     if visible != content.payload:  # Saving a redacted payload would store its placeholders.
         return _reject("redacted", group)
 
@@ -137,17 +137,17 @@ def revise(queue: Queue, message: EditableMessage, change: str | Sequence[str]) 
     """
     config = conf.get_config(queue.name)
     if not isinstance(change, str):
-        value = changes.assign(message.value, change)
+        value = payload_changes.assign(message.value, change)
     else:
         try:
-            value = changes.parse_json(change)
+            value = payload_changes.parse_json(change)
         except ValueError as error:
             raise InvalidArgument(_("The payload is not valid JSON: %s") % error) from None
         if isinstance(value, dict):  # Omitting the types must not turn arguments into strings.
             value = message.types_field | value
     body = _encode(message, value, config)
     _validate_for_handler(message, body, config)
-    return Revision(body, list(changes.compare(message.value, value)))
+    return Revision(body, list(payload_changes.compare(message.value, value)))
 
 
 def edit(

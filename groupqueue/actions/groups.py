@@ -13,7 +13,7 @@ from groupqueue.actions.base import ActionContext, ActionResult, make_result
 from groupqueue.conf import get_config
 from groupqueue.core import calls
 from groupqueue.core.inspection.explanations import Explanation
-from groupqueue.core.inspection.inactive_message_search import Query, look_up
+from groupqueue.core.inspection.inactive_message_finder import Query, look_up
 from groupqueue.core.message_validation import validate_group
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox.backlog import Backlog, get_backlog

@@ -12,7 +12,7 @@ from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox.backlog import Backlog, get_backlog, get_outbox_databases
 from groupqueue.outbox.inbox.transaction import autocommit
-from groupqueue.outbox.listing import OutboxRow, list_rows, translate_errors
+from groupqueue.outbox.row_inspector import OutboxRow, list_rows, translate_errors
 
 
 def relay(context: ActionContext, rejected: Literal["retry", "drop"] | None) -> ActionResult:
@@ -110,11 +110,11 @@ def adopt_kept_rows(context: ActionContext, databases: Collection[str]) -> Actio
 
     That includes inherited rows, which were published with another database and another Redis.
     """
-    from groupqueue.outbox.durable import origins, rows  # noqa: PLC0415 - needs the outbox app
+    from groupqueue.outbox.durable import provenances, rows  # noqa: PLC0415 - optional app
 
     for using in databases:
         with translate_errors(using), autocommit(using):
-            origins.adopt(rows.KeptRows(context.queue.name, using))
+            provenances.adopt(rows.KeptRows(context.queue.name, using))
     text = _("The kept rows were adopted. Workers will restore the messages that Redis lacks.")
     return context.record(ActionResult("ok", text))
 
@@ -126,17 +126,17 @@ def discard_kept_rows(
 
     With `is_all`, delete all of the queue's rows. Redis keeps its messages.
     """
-    from groupqueue.outbox.durable import origins, rows  # noqa: PLC0415 - needs the outbox app
+    from groupqueue.outbox.durable import provenances, rows  # noqa: PLC0415 - optional app
 
     deleted = 0
     may_discard = False
     for using in databases:
         with translate_errors(using), autocommit(using):
             kept = rows.KeptRows(context.queue.name, using)
-            discardable = context.queue.run(origins.find_discardable(kept, is_all=is_all))
+            discardable = context.queue.run(provenances.find_discardable(kept, is_all=is_all))
             if discardable:
                 may_discard = True
-                deleted += origins.discard(kept, discardable)
+                deleted += provenances.discard(kept, discardable)
     if not may_discard:
         text = _("The database isn't known to be a copy. To delete all rows anyway, pass --all.")
         return ActionResult("none", text, {"messages": 0})

@@ -12,8 +12,8 @@ from groupqueue.core import calls
 from groupqueue.database.query_timeouts import query_timeout
 from groupqueue.outbox import queries
 from groupqueue.outbox.inbox.transaction import autocommit
-from groupqueue.outbox.listing import OutboxRow, translate_errors
 from groupqueue.outbox.relay import TableRelay
+from groupqueue.outbox.row_inspector import OutboxRow, translate_errors
 from groupqueue.outbox.senders.backlog import BacklogSender
 from groupqueue.queues import Queue
 from groupqueue.transport.connections import get_transport, new_transport

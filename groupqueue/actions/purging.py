@@ -22,7 +22,7 @@ from groupqueue.core.messages import get_group_name, split_element
 from groupqueue.core.operations.cancellation import scan_unfinished
 from groupqueue.exceptions import GroupQueueError, ServerOutOfMemory
 from groupqueue.outbox.backlog import get_outbox_databases
-from groupqueue.outbox.listing import translate_errors
+from groupqueue.outbox.row_inspector import translate_errors
 from groupqueue.queues import Queue
 from groupqueue.queues.cancellation import CancelStatus, cancel_message
 

@@ -8,11 +8,11 @@ from django.db import Error as DatabaseError
 from django.utils.translation import gettext as _
 
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
-from groupqueue.actions.message_details import find_message
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.inspection.stored_messages import StoredMessage
 from groupqueue.exceptions import GroupQueueError, InvalidArgument
 from groupqueue.handlers import get_handler
+from groupqueue.reports.message_details import find_message
 
 log = logging.getLogger("groupqueue")
 

@@ -10,7 +10,7 @@ from groupqueue import conf
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
 from groupqueue.common.durations import Duration, to_seconds
 from groupqueue.common.time_formats import format_duration
-from groupqueue.core.inspection.search import find_in_group
+from groupqueue.core.inspection.message_finder import find_in_group
 from groupqueue.core.text_formatting import printable
 from groupqueue.periodic import run_now, upcoming
 from groupqueue.queues import Queue

@@ -8,14 +8,12 @@ from django.utils.translation import gettext as _
 
 from groupqueue.actions import bulk
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
-from groupqueue.core.inspection.snapshot import Snapshot
-from groupqueue.core.inspection.topic_pauses import WORKER_FIELD
-from groupqueue.core.inspection.worker_status import is_unresponsive
+from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.message_validation import validate_topic
 from groupqueue.core.operations.bulk_jobs import JobKind
-from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.handlers import get_handler
 from groupqueue.queues import Queue
+from groupqueue.reports.problems.wording import describe_older_workers
 
 
 def pause(context: ActionContext, topic: str) -> ActionResult:
@@ -54,16 +52,6 @@ def is_known(queue: Queue, topic: str) -> bool:
         return True
     trend = queue.trend()
     return any(summary.name == topic for summary in (*trend.topics, *trend.names))
-
-
-def describe_older_workers(snapshot: Snapshot) -> str:
-    """Return a warning if any running workers ignore the pauses of topics, or else ""."""
-    live_workers = [worker for worker in snapshot.workers if not is_unresponsive(worker)]
-    # A worker that honours pauses includes this field in its heartbeats.
-    older_workers = [worker for worker in live_workers if WORKER_FIELD not in worker.fields]
-    if not older_workers:
-        return ""
-    return _("Workers that are too old to honour a topic's pause: %s.") % len(older_workers)
 
 
 def _is_imported_task(path: str) -> bool:

@@ -25,8 +25,8 @@ from groupqueue.actions import (
 from groupqueue.actions.base import ActionContext, ActionResult
 from groupqueue.admin.filter_params import parse_dead_letter_filter, parse_halt_filter
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
+from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.operations.bulk_jobs import JobKind
-from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.exceptions import InvalidArgument
 
 MAX_INTEGER_DIGITS = 18

@@ -15,8 +15,8 @@ from typing import ClassVar, NamedTuple
 
 from django.utils.html import format_html_join
 
-from groupqueue.actions.glossary import LegendEntry, get_legend
 from groupqueue.admin.formatting import Cell
+from groupqueue.reports.glossary import LegendEntry, get_legend
 
 GRAPH_WIDTH = 720
 GRAPH_HEIGHT = 120

@@ -24,20 +24,20 @@ from django.core.exceptions import PermissionDenied
 from django.utils.translation import gettext as _
 
 from groupqueue import conf
-from groupqueue.actions.glossary import REASONS
 from groupqueue.admin.permissions import Permissions
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.calls import Flow
 from groupqueue.core.inspection.dead_letters import DeadLetter, DeadLetterFilter
 from groupqueue.core.inspection.error_kinds import TIMEOUT_CLASS
 from groupqueue.core.inspection.explanations import Explanation
+from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.inspection.stored_messages import StoredMessage
 from groupqueue.core.operations.audit_log import Action
-from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.core.retries import LIMIT_REASONS
-from groupqueue.outbox.listing import OutboxRow
+from groupqueue.outbox.row_inspector import OutboxRow
 from groupqueue.queues import PartialQueue
+from groupqueue.reports.glossary import REASONS
 
 T = TypeVar("T")
 

@@ -13,7 +13,7 @@ from django.utils.dateparse import parse_date
 from django.utils.translation import gettext as _
 
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
-from groupqueue.core.operations.halted_group_search import HaltFilter
+from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.exceptions import InvalidArgument
 
 KIND_PARAMS = ("origin", "error_kind")

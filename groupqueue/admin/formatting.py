@@ -13,13 +13,13 @@ from dataclasses import dataclass, replace
 from django.utils.formats import number_format
 from django.utils.translation import gettext as _
 
-from groupqueue.actions.declared_tasks import is_declared_task
-from groupqueue.actions.glossary import REASONS
 from groupqueue.common import time_formats
 from groupqueue.common.time_formats import format_exact_time, format_time
 from groupqueue.core.display_names import abbreviate_group
 from groupqueue.core.generated_groups import COALESCE_PREFIX, CONCURRENCY_PREFIX, is_generated
 from groupqueue.core.text_formatting import printable, truncate
+from groupqueue.reports.declared_tasks import is_declared_task
+from groupqueue.reports.glossary import REASONS
 
 MESSAGE_ID_LENGTH = 32
 MAX_ID_LENGTH = 48

@@ -11,7 +11,6 @@ from typing import NamedTuple
 from django.utils import timezone
 from django.utils.translation import gettext as _
 
-from groupqueue.actions.topic_details import DAY_STEP_MINUTES, TopicDetails
 from groupqueue.admin import formatting
 from groupqueue.admin.components import (
     GRAPH_HEIGHT,
@@ -30,6 +29,7 @@ from groupqueue.admin.request_state import PageContext
 from groupqueue.common.time_formats import format_exact_time
 from groupqueue.core.inspection.trends import read_counts
 from groupqueue.core.topic_statistics import percentile
+from groupqueue.reports.topic_details import DAY_STEP_MINUTES, TopicDetails
 
 TIME_TICKS = 4
 

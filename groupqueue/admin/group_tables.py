@@ -10,7 +10,6 @@ from urllib.parse import quote
 from django.utils.translation import gettext as _
 from django.utils.translation import pgettext
 
-from groupqueue.actions.glossary import GLOSSARY
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Button, Column, Field, Row, Table, numeric
 from groupqueue.admin.consequences import describe_continuation
@@ -19,6 +18,7 @@ from groupqueue.admin.request_state import PageContext
 from groupqueue.common.time_formats import format_exact_time
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.text_formatting import printable
+from groupqueue.reports.glossary import GLOSSARY
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

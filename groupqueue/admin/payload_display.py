@@ -9,14 +9,14 @@ from typing import Any, TypeGuard
 
 from django.utils.translation import gettext as _
 
-from groupqueue.actions.declared_tasks import find_task
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Text
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.display_names import TASK_TOPICS, format_payload, get_name
 from groupqueue.core.text_formatting import printable, truncate
-from groupqueue.payloads import visibility
-from groupqueue.payloads.visibility import Message
+from groupqueue.reports import payload_visibility
+from groupqueue.reports.declared_tasks import find_task
+from groupqueue.reports.payload_visibility import Message
 
 MAX_PREVIEW_LENGTH = 500
 MAX_INLINE_ARGUMENT_LENGTH = 80
@@ -26,7 +26,7 @@ def get_visible_data(message: Message, context: PageContext) -> dict[str, Any]:
     """Return the payload and headers that the user is allowed to see."""
     if not context.permissions.see_payloads:
         return {}
-    return visibility.get_visible_data(context.queue_name, message)
+    return payload_visibility.get_visible_data(context.queue_name, message)
 
 
 def payload_blocks(message: Message, context: PageContext) -> list[Text]:

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
-from groupqueue.actions.problems import SEVERITIES, Problem
 from groupqueue.admin.components import Button, ProblemList, ProblemRow
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.text_formatting import printable
+from groupqueue.reports.problems import SEVERITIES, Problem
 
 
 def problem_list(

@@ -18,7 +18,7 @@ from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.totals import read_totals
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import GroupQueueError, InvalidArgument, InvalidMessage, WrongShards
-from groupqueue.outbox.listing import OutboxUnavailable, count_rows
+from groupqueue.outbox.row_inspector import OutboxUnavailable, count_rows
 from groupqueue.periodic import get_schedules
 from groupqueue.transport import connections
 from groupqueue.transport.driver.single_node_client import measure_server_time

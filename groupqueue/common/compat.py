@@ -1,8 +1,9 @@
 """Keep the names of version 0.1 working, without warnings.
 
-This module is frozen. Public names don't change (docs/reference/compatibility.md), so `RENAMES` is
-complete, and no other class or function needs `accept_old_names`. It rewrites signatures and
-inspects a stack frame, which is only known to work for the names below.
+Public names don't change (docs/reference/compatibility.md), so `RENAMES` is complete, and no other
+class or function needs `accept_old_names`. It rewrites signatures and inspects a stack frame, which
+is only known to work for the names below. If you move a class that users can pickle, add its module
+to `_MOVED_MODULES`.
 """
 
 from __future__ import annotations
@@ -60,6 +61,7 @@ RENAMES: Mapping[str, Mapping[str, str]] = {
         "why": "reason",
     },
     "RedisTransport": {
+        "breaks_off": "is_wait_interruptible",
         "turn": "fetch",
         "wait_for_hint": "wait_for_wakeup",
         "failover_patience": "failover_timeout",
@@ -90,8 +92,11 @@ _INVERTED = {"patient"}  # patient=True means fail_fast=False.
 _MOVED_MODULES = {
     "groupqueue.core.calls.leases_and_heartbeats": "groupqueue.core.calls.worker",
     "groupqueue.core.calls.settlements": "groupqueue.core.settlements",
-    "groupqueue.core.inspection.group_and_id_search": "groupqueue.core.inspection.search",
+    "groupqueue.core.inspection.group_and_id_search": "groupqueue.core.inspection.message_finder",
     "groupqueue.core.inspection.group_and_message_details": "groupqueue",
+    "groupqueue.core.inspection.search": "groupqueue.core.inspection.message_finder",
+    "groupqueue.core.operations.error_summary": "groupqueue.core.inspection.error_summary",
+    "groupqueue.core.operations.halted_group_search": "groupqueue",
 }
 
 

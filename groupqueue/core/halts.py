@@ -1,5 +1,5 @@
 """Former import path, kept for compatibility. Import from `groupqueue` instead."""
 
-from groupqueue.core.operations.halted_group_search import HaltFilter
+from groupqueue.core.inspection.halted_group_finder import HaltFilter
 
 __all__ = ["HaltFilter"]

@@ -144,9 +144,10 @@ class Outgoing:
         return bool(self.options)
 
 
-# All fields but topic, payload, group, priority and headers.
-_OPTIONS = tuple(option.name for option in fields(Outgoing))[5:]
-_NO_OPTIONS = tuple(option.default for option in fields(Outgoing))[5:]
+_NOT_OPTIONS = ("topic", "payload", "group", "priority", "headers")
+_OPTION_FIELDS = [option for option in fields(Outgoing) if option.name not in _NOT_OPTIONS]
+_OPTIONS = tuple(option.name for option in _OPTION_FIELDS)
+_NO_OPTIONS = tuple(option.default for option in _OPTION_FIELDS)
 _read_options = attrgetter(*_OPTIONS)
 
 

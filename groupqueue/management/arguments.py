@@ -16,7 +16,7 @@ from groupqueue.common.compat import RENAMES, describe_conflict, get_old_name
 from groupqueue.common.durations import parse_duration
 from groupqueue.core.calls.inspection import MAX_GROUPS_LISTED_PER_CALL
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
-from groupqueue.core.operations.halted_group_search import HaltFilter
+from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.rate_limits import parse_rate
 from groupqueue.exceptions import InvalidArgument
 from groupqueue.management.base import EXIT_USAGE, Options

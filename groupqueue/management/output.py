@@ -15,10 +15,10 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from groupqueue.actions.glossary import OUTCOMES, REASONS, STATUSES, get_legend
 from groupqueue.common.time_formats import format_duration
 from groupqueue.core.display_names import abbreviate_ungrouped, format_payload
 from groupqueue.core.text_formatting import printable, truncate
+from groupqueue.reports.glossary import OUTCOMES, REASONS, STATUSES, get_legend
 
 Cell = str | int
 

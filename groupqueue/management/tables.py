@@ -5,13 +5,13 @@ from __future__ import annotations
 import datetime
 from collections.abc import Iterable
 
-from groupqueue.actions.inactive_messages import RelatedMessages
 from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.core.inspection.explanations import STALE_HEARTBEAT_SECONDS
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.message_history import History
 from groupqueue.management import output
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier, message_cells
+from groupqueue.reports.inactive_messages import RelatedMessages
 
 MAX_LOOKUP_CALLS = 600
 """The maximum number of Redis calls per shard for `find` and `explain`.

@@ -7,7 +7,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from groupqueue import __version__, conf
-from groupqueue.actions.declared_tasks import find_task
 from groupqueue.core.display_names import TASK_TOPICS
 from groupqueue.core.keys import shard_prefix
 from groupqueue.core.periodic_schedules import Cron, Schedule
@@ -16,6 +15,7 @@ from groupqueue.handlers import Handler
 from groupqueue.management.output import pluralize
 from groupqueue.periodic import get_schedules
 from groupqueue.registry import tasks as task_registry
+from groupqueue.reports.declared_tasks import find_task
 from groupqueue.transport.connections import location
 from groupqueue.worker.options import WorkerOptions
 

@@ -14,9 +14,6 @@ from typing import Any, TypeVar, cast
 from django.http import HttpResponse, JsonResponse
 
 from groupqueue import conf
-from groupqueue.actions.autoscaling import count_due_work
-from groupqueue.actions.problems import find_problems
-from groupqueue.actions.statistics import serialize_stats
 from groupqueue.common.trace_suppression import suppress_tracing
 from groupqueue.core import json_output
 from groupqueue.core.inspection.partial_reads import describe_skipped, skipped_to_dict
@@ -24,6 +21,9 @@ from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox.backlog import Backlog, get_backlog, get_outbox_databases
 from groupqueue.queues import Queue, get_queue
+from groupqueue.reports.autoscaling import count_due_work
+from groupqueue.reports.problems import find_problems
+from groupqueue.reports.statistics import serialize_stats
 
 T = TypeVar("T")
 

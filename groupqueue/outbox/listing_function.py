@@ -36,11 +36,11 @@ def call(using: str, queue: str, group_keys: Collection[str], limit: int) -> lis
     if not _is_idle(connection):  # An error would abort the application's transaction.
         return None
     queue_key = queries.get_queue_key(queue)
-    origin_key = queries.get_digest(state.ORIGIN)
+    provenance_key = queries.get_digest(state.PROVENANCE)
     values = [
         queries.get_stored_name(queue),
         queue_key,
-        origin_key,
+        provenance_key,
         sql.to_array(group_keys),
         limit,
     ]

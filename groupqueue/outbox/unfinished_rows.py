@@ -10,7 +10,7 @@ from groupqueue.database.query_timeouts import query_timeout
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.outbox import queries
 from groupqueue.outbox.backlog import has_kept_rows
-from groupqueue.outbox.durable import origins
+from groupqueue.outbox.durable import provenances
 from groupqueue.outbox.durable.rows import BEFORE_ALL_ROWS, KeptRows
 from groupqueue.outbox.durable.status import get_status
 
@@ -37,7 +37,7 @@ def read(queue: str, using: str) -> UnfinishedRows:
     if not rows.config.durable and not has_kept_rows(queue, using):
         return UnfinishedRows(pending, kept={}, dead_count=0)
     if get_status(queue, using).is_inherited:
-        raise ServerUnavailable(origins.describe_problem(rows))
+        raise ServerUnavailable(provenances.describe_problem(rows))
 
     live = []
     dead_ids = set()

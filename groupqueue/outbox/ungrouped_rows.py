@@ -1,7 +1,7 @@
 """Insert an ungrouped message's row so that its publisher needn't list the group.
 
 A *listing* has a group's pending rows, its last kept row (the *tail*), the database's name, and the
-*origin*, which says which database and Redis the rows belong to; see pending_rows.py.
+*provenance*, which says which database and Redis the rows belong to; see pending_rows.py.
 
 Nothing precedes the message in its generated group, so the INSERT can return all that a listing
 would. This is only valid outside a transaction, where its reply proves that the row is committed.
@@ -46,7 +46,7 @@ def is_eligible(using: str, queue: str, envelopes: Sequence[Envelope]) -> bool:
         and not connection.in_atomic_block
         # MySQL has no RETURNING, and SQLite has no round trip to save.
         and connection.vendor == "postgresql"
-        # Other queues may publish before `migrate` has created the table with the origin.
+        # Other queues may publish before `migrate` has created the table with the provenance.
         and conf.get_config(queue).durable
     )
 
@@ -56,18 +56,20 @@ def write(using: str, queue: str, envelope: Envelope) -> Inserted | None:
     queries.track_test_rows(using, queue)
     [row] = queries.build_rows(using, queue, [envelope])
     name_query = f"SELECT name FROM {DatabaseName._meta.db_table} WHERE id = 1"
-    origin_query, origin_values = state.select_names(using, queue, [state.ORIGIN], "value")
-    statement = f"{queries.INSERT_ROW} RETURNING id, ({name_query}), ({origin_query})"
+    provenance_query, provenance_values = state.select_names(
+        using, queue, [state.PROVENANCE], "value"
+    )
+    statement = f"{queries.INSERT_ROW} RETURNING id, ({name_query}), ({provenance_query})"
     listed_at = time.monotonic()
     try:
-        [(key, name, origin_json)] = sql.select(
-            using, statement, [*row, *origin_values], settings={}
+        [(key, name, provenance_json)] = sql.select(
+            using, statement, [*row, *provenance_values], settings={}
         )
     except Error as error:
         queries.retry_write(using, queue, [envelope], error)
         return None
     if name is not None:
         queries.note_database_name(using, name)
-    origin = None if origin_json is None else json.loads(origin_json)
+    provenance = None if provenance_json is None else json.loads(provenance_json)
     info = RowInfo(key, row.message_id, row.group_key, row.size, row.published_ms)
-    return Inserted(Listing([info], tails={}, origin=origin), listed_at)
+    return Inserted(Listing([info], tails={}, provenance=provenance), listed_at)

@@ -23,14 +23,14 @@ from django.db import connections
 from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.calls.tasks import Cancellation
-from groupqueue.core.inspection.search import find_in_group
+from groupqueue.core.inspection.message_finder import find_in_group
 from groupqueue.core.inspection.stored_messages import decode_body
 from groupqueue.core.messages import Envelope
 from groupqueue.core.operations import cancellation
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.outbox import own_connections
 from groupqueue.outbox.backlog import find_unfinished, get_outbox_databases
-from groupqueue.outbox.listing import OutboxUnavailable, translate_errors
+from groupqueue.outbox.row_inspector import OutboxUnavailable, translate_errors
 from groupqueue.publishing import transactions
 from groupqueue.queues import Queue
 from groupqueue.queues.unsent_messages import try_to_send

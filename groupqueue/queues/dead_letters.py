@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from groupqueue.core.calls import Flow
+from groupqueue.core.inspection.dead_letter_reader import newest_entries, read_newest
 from groupqueue.core.inspection.dead_letters import (
     ALL_DEAD_LETTERS,
     DeadLetterFilter,
     DeadLetterPage,
 )
-from groupqueue.core.operations.dead_letter_reader import newest_entries, read_newest
 from groupqueue.core.operations.foreground_bulk_runner import process_dead_letters
 from groupqueue.queues.base import BaseQueue, validate_total
 

@@ -12,14 +12,14 @@ from groupqueue.common.sync_calls import call_sync
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.inspection.cross_shard_pagination import read_scheduled
-from groupqueue.core.inspection.inactive_message_search import Matches, Query, look_up
+from groupqueue.core.inspection.inactive_message_finder import Matches, Query, look_up
 from groupqueue.core.inspection.message_status import MessageStatus, read_statuses
 from groupqueue.core.inspection.stored_messages import MessagePage, ScheduledPage, peek_decoder
 from groupqueue.core.message_history import History
 from groupqueue.core.message_options import encode_due_time
 from groupqueue.core.message_validation import validate_group
 from groupqueue.exceptions import InvalidArgument
-from groupqueue.outbox import listing
+from groupqueue.outbox import row_inspector
 from groupqueue.outbox.backlog import get_outbox_databases
 from groupqueue.publishing.sending import send_committed
 from groupqueue.queues.base import BaseQueue, validate_page_size, validate_total
@@ -208,7 +208,7 @@ class MessagesMixin(BaseQueue):
         gone = [pair for pair, status in by_pair.items() if status.state == "gone"]
         if not gone:
             return statuses
-        waiting = listing.find_waiting(self.name, gone)
+        waiting = row_inspector.find_waiting(self.name, gone)
         # Redis only records the outcome of a message that a lookup has found there.
         if waiting and conf.get_config(self.name).background_send:
             send_committed(self.name, [message_id for _, message_id in waiting])

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from groupqueue.core.calls import Flow
 from groupqueue.core.inspection.cross_shard_pagination import read_held
+from groupqueue.core.inspection.error_summary import ErrorOverview, read_errors
 from groupqueue.core.inspection.group_ranking import Order, RankedGroups, rank_groups
-from groupqueue.core.inspection.search import (
+from groupqueue.core.inspection.halted_group_finder import ALL_HALTED, HaltFilter, find_halted
+from groupqueue.core.inspection.message_finder import (
     LONG_PAGES,
     SearchResult,
     find_in_queue,
@@ -16,8 +18,6 @@ from groupqueue.core.inspection.snapshot_merging import read_snapshot
 from groupqueue.core.inspection.topic_backlog import TopicBacklog, estimate_backlog
 from groupqueue.core.inspection.trends import Trend, read_trend
 from groupqueue.core.message_validation import validate_group
-from groupqueue.core.operations.error_summary import ErrorOverview, read_errors
-from groupqueue.core.operations.halted_group_search import ALL_HALTED, HaltFilter, find_halted
 from groupqueue.queues.base import BaseQueue, validate_page_size
 
 

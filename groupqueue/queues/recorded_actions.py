@@ -34,7 +34,7 @@ from groupqueue.database.connection_recovery import discard_if_broken
 from groupqueue.exceptions import GroupQueueError, ServerOutOfMemory, ServerUnavailable
 from groupqueue.outbox import commit_times, pending_rows, queries
 from groupqueue.outbox.backlog import get_outbox_databases
-from groupqueue.outbox.durable import journal, origins
+from groupqueue.outbox.durable import journal, provenances
 from groupqueue.outbox.durable.journal_copies import JournalCopy, get_journal_copy
 from groupqueue.outbox.durable.restoring import Restorer
 from groupqueue.outbox.durable.rows import KeptRows
@@ -127,8 +127,8 @@ class _Action:
                 self._handle_full_redis(rows, groups, error)  # Raises unless the script can run.
                 return True
             # The rows of a copied database are never restored, so another try wouldn't help.
-            if skipped and origins.get_inherited(origins.read(rows)):
-                raise ServerUnavailable(f"{_UNCHANGED} {origins.describe_problem(rows)}")
+            if skipped and provenances.get_inherited(provenances.read(rows)):
+                raise ServerUnavailable(f"{_UNCHANGED} {provenances.describe_problem(rows)}")
             return False
 
     def _find_groups_with_lost_tails(self, rows: KeptRows, groups: Collection[str]) -> set[str]:
@@ -434,7 +434,7 @@ class _FullPurge(_Purge):
         group_key = queries.get_group_key(group)
         for page in pending_rows.iterate_pages(rows.using, self._queue, group_key):
             keys = [row.key for row in page]
-            inherited = self._run_flow(origins.establish(rows, origins.read(rows)))
+            inherited = self._run_flow(provenances.establish(rows, provenances.read(rows)))
             if inherited:  # The rows of a copied database wait for an operator's decision.
                 keys = [key for key in keys if key > inherited.pending]
             envelopes = queries.read_headers(rows.using, keys).values()

@@ -9,7 +9,7 @@ from django.db import connections
 
 from groupqueue.core.messages import Envelope
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
-from groupqueue.outbox import listing, own_connections
+from groupqueue.outbox import own_connections, row_inspector
 from groupqueue.outbox.backlog import get_outbox_databases
 from groupqueue.publishing import sending, transactions
 
@@ -51,7 +51,7 @@ def try_to_send(queue: str, message_id: str) -> Envelope | None:
 
 def _send_and_find(queue: str, message_id: str) -> Envelope | None:
     sending.send_committed(queue, [message_id])
-    return listing.find_absent(queue, message_id)
+    return row_inspector.find_absent(queue, message_id)
 
 
 def _has_due_time(envelope: Envelope) -> bool:

@@ -351,11 +351,8 @@ class RedisTransport(Transport[Node]):
         return wakeup is not None
 
     @property
-    def breaks_off(self) -> bool:
-        """Whether `wait_for_wakeup()` can be interrupted by its `should_continue` callback.
-
-        :meta private:
-        """
+    def is_wait_interruptible(self) -> bool:
+        """Whether `wait_for_wakeup()` can be interrupted by its `should_continue` callback."""
         return self._default_node.direct is not None
 
     def perform(self, call: ScriptCall[T]) -> T:

@@ -26,12 +26,12 @@ from typing import Any
 
 WORKER_ENV_VAR = "GROUPQUEUE_WORKER_PROCESS"
 """The environment variable that marks a worker process. It holds the file descriptors of the
-command pipe, the report pipe and the board, and is removed before any handler runs."""
+command pipe, the report pipe and the scoreboard, and is removed before any handler runs."""
 SCHEDULES_ENV_VAR = "GROUPQUEUE_WORKER_SCHEDULES"
 """Holds the supervisor's version of each schedule as JSON, until `work` adds it to the options."""
 
-# The same as `board.NO_FILE`, which can't be imported until the import path is known.
-_NO_BOARD = -1
+# The same as `scoreboard.NO_FILE`, which can't be imported until the import path is known.
+_NO_SCOREBOARD = -1
 
 
 def main() -> int:
@@ -51,8 +51,9 @@ def main() -> int:
     # Pass the parameters to `work` in a way that survives if the project's script calls exec().
     os.set_inheritable(command_fd, True)
     report_to = startup["report_to"]
-    board_fd = startup.get("board", _NO_BOARD)  # An older supervisor may provide no board.
-    os.environ[WORKER_ENV_VAR] = f"{command_fd} {report_to} {board_fd}"
+    # The supervisor may be of another release, so the key can't change, and may be missing.
+    scoreboard_fd = startup.get("board", _NO_SCOREBOARD)
+    os.environ[WORKER_ENV_VAR] = f"{command_fd} {report_to} {scoreboard_fd}"
     os.environ[SCHEDULES_ENV_VAR] = json.dumps(startup.get("schedules", {}))
     try:
         if startup["program"]:
@@ -109,13 +110,13 @@ def work() -> int:
     if isinstance(sys.__stdout__, io.TextIOWrapper) and not sys.__stdout__.closed:
         sys.__stdout__.reconfigure(line_buffering=True)
     # Subprocesses of handlers must not inherit the variable or the pipes.
-    command_fd, report_to, board_fd = map(int, os.environ.pop(WORKER_ENV_VAR).split())
+    command_fd, report_to, scoreboard_fd = map(int, os.environ.pop(WORKER_ENV_VAR).split())
     os.set_inheritable(command_fd, False)
     report_to = system.import_file(report_to)
     os.set_inheritable(report_to, False)
-    if board_fd != _NO_BOARD:
-        board_fd = system.import_file(board_fd)
-        os.set_inheritable(board_fd, False)
+    if scoreboard_fd != _NO_SCOREBOARD:
+        scoreboard_fd = system.import_file(scoreboard_fd)
+        os.set_inheritable(scoreboard_fd, False)
 
     options_json = _read_line(command_fd)
     if not options_json:
@@ -124,7 +125,7 @@ def work() -> int:
     options["schedules"] = json.loads(os.environ.pop(SCHEDULES_ENV_VAR, "{}"))
     # Unbuffered, because a blocked thread that holds a buffer's lock breaks interpreter shutdown.
     commands = open(command_fd, "rb", buffering=0)  # noqa: SIM115 - read until the process exits
-    return run(json.dumps(options), commands, report_to=report_to, board_fd=board_fd)
+    return run(json.dumps(options), commands, report_to=report_to, scoreboard_fd=scoreboard_fd)
 
 
 def reset_signal_handlers() -> None:

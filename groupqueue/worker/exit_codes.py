@@ -9,6 +9,7 @@ EXIT_TIMEOUT = 75
 EXIT_INTERNAL_ERROR = 70
 """An internal error stopped message handling. The process is restarted (EX_SOFTWARE)."""
 
+DISPATCHER_FAILED = "pump failed"  # The `reason` of `worker_stopping` must not change.
 RECYCLING = "recycling"
 """The stop reason of a process that is replaced routinely, as after reaching a limit."""
 

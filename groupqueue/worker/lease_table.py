@@ -1,7 +1,7 @@
 """The table of the leases that a worker process holds, from claim to settlement.
 
-Every change of state goes through `LeaseTable`, which mirrors it on the board. The worker's counts
-are derived from the table. A lease normally passes through these methods:
+Every change of state goes through `LeaseTable`, which mirrors it on the scoreboard. The worker's
+counts are derived from the table. A lease normally passes through these methods:
 
     add                     A fetch has claimed the lease.
     take_claimed            The planner takes the lease,
@@ -16,7 +16,7 @@ are derived from the table. A lease normally passes through these methods:
 
 `resolve` and `give_back` finish a lease without a call.
 
-The *board* is shared memory with an entry for each lease, at `owned.offset`. It shows the
+The *scoreboard* is shared memory with an entry for each lease, at `owned.offset`. It shows the
 supervisor what the process was doing if it hangs or dies.
 
 A lease covers its group's first message, the *head*, and any later messages in `lease.rest`.
@@ -45,7 +45,6 @@ from groupqueue.core.calls.worker.lease_rows import (
 )
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.settlements import Settlement, TaskSuccess
-from groupqueue.worker.board import Activity, Board
 from groupqueue.worker.call import CallResult, HandlerCall
 from groupqueue.worker.leases import (
     FINISHED,
@@ -57,13 +56,14 @@ from groupqueue.worker.leases import (
     OwnedLease,
     Source,
 )
+from groupqueue.worker.scoreboard import Activity, Scoreboard
 
-# The activities that the board shows. Looking up an enum member is too slow for the hot path.
-_BOARD_UNSTARTED = int(Activity.UNSTARTED)
-_BOARD_PREPARING = int(Activity.PREPARING)
-_BOARD_RUNNING = int(Activity.RUNNING)
-_BOARD_RUNNING_OTHERS = int(Activity.RUNNING_OTHERS)
-_BOARD_RAN = int(Activity.RAN)
+# The activities that the scoreboard shows. Looking up an enum member is too slow for the hot path.
+_SCOREBOARD_UNSTARTED = int(Activity.UNSTARTED)
+_SCOREBOARD_PREPARING = int(Activity.PREPARING)
+_SCOREBOARD_RUNNING = int(Activity.RUNNING)
+_SCOREBOARD_RUNNING_OTHERS = int(Activity.RUNNING_OTHERS)
+_SCOREBOARD_RAN = int(Activity.RAN)
 
 IDLE_AFTER_SECONDS = 1.0
 MAX_IDLE_WAIT_SECONDS = 5.0
@@ -94,11 +94,15 @@ class LeaseTable:
     """
 
     def __init__(
-        self, *, concurrency: int = 1, max_messages: int | None = None, board: Board | None = None
+        self,
+        *,
+        concurrency: int = 1,
+        max_messages: int | None = None,
+        scoreboard: Scoreboard | None = None,
     ) -> None:
         """Initialise a table that allows `concurrency` calls to run at once."""
         self.concurrency = concurrency
-        self.board = board or Board()
+        self.scoreboard = scoreboard or Scoreboard()
         self.unplanned = 0
         """The number of leases that the planner hasn't taken yet."""
         self.claimed_from: Source | None = None
@@ -120,7 +124,7 @@ class LeaseTable:
         self.charged = 0
         """The number of messages in finished leases that count towards --max-messages."""
         self._leases: dict[int, OwnedLease] = {}
-        """All decoded leases, by their offset on the board."""
+        """All decoded leases, by their offset on the scoreboard."""
         self._claimed: list[OwnedLease] = []
         """The unplanned leases that have been decoded."""
         self._undecoded: list[Claims] = []
@@ -168,8 +172,8 @@ class LeaseTable:
             return self._max_messages - self.charged - leased
 
     def clamp(self, groups: int) -> int:
-        """Limit the number of groups to claim to what the board and --max-messages allow."""
-        groups = min(groups, self.board.capacity - len(self))
+        """Limit the number of groups to claim to what the scoreboard and --max-messages allow."""
+        groups = min(groups, self.scoreboard.capacity - len(self))
         messages_left = self.messages_left
         if messages_left is not None:
             groups = min(groups, messages_left)
@@ -218,7 +222,7 @@ class LeaseTable:
         if not self._is_active.is_set():
             # The pulse, which shows the supervisor that the process responds, slows down while the
             # process is idle. A handler may take the GIL before the pulse thread resumes.
-            self.board.pulse()
+            self.scoreboard.pulse()
             self._is_active.set()
         source = claims.source
         self.claimed_from = source
@@ -247,7 +251,7 @@ class LeaseTable:
             # An import may take longer than the handler is allowed to.
             started_at = time.monotonic()
             deadline = started_at + max(timeout_seconds, source.visibility_seconds)
-        self.board.write(
+        self.scoreboard.write(
             owned.offset,
             lease.token,
             source.queue_index,
@@ -259,13 +263,15 @@ class LeaseTable:
             deadline,
             threading.get_ident(),
             label.encode("utf-8", "replace") if label else b"",
-            _BOARD_PREPARING,
+            _SCOREBOARD_PREPARING,
         )
 
     def mark_waiting(self, owned: OwnedLease) -> None:
         """Record that a lease is waiting in the planner."""
         owned.move(WAITING)
-        self.board.write_activity(owned.offset, _BOARD_RAN if owned.started else _BOARD_UNSTARTED)
+        self.scoreboard.write_activity(
+            owned.offset, _SCOREBOARD_RAN if owned.started else _SCOREBOARD_UNSTARTED
+        )
 
     def enqueue(self, calls: Iterable[HandlerCall]) -> None:
         """Queue calls until they can be admitted."""
@@ -304,7 +310,7 @@ class LeaseTable:
                     owned.source.finished.remove(owned)
                 owned.move(SETTLED)
                 del self._leases[owned.offset]
-                self.board.free(owned.offset)
+                self.scoreboard.free(owned.offset)
 
     # Calls ----------------------------------------------------------------------------------
 
@@ -339,8 +345,8 @@ class LeaseTable:
             owned.started = len(owned.deliveries)
             # After a hang, the supervisor needs to know whether only the head can be the cause.
             is_head_only = owned.started == 1 and len(call.leases) == 1
-            activity = _BOARD_RUNNING if is_head_only else _BOARD_RUNNING_OTHERS
-            self.board.write_status(
+            activity = _SCOREBOARD_RUNNING if is_head_only else _SCOREBOARD_RUNNING_OTHERS
+            self.scoreboard.write_status(
                 owned.offset, now, call.deadline, thread, handler.label, activity
             )
 
@@ -377,9 +383,11 @@ class LeaseTable:
             call.timeout = None
             owned.move(PREPARING)
         if seconds := call.handler.timeout_for(call.queue):
-            self.prepare(owned, seconds)  # This also replaces the call's deadline on the board.
+            self.prepare(
+                owned, seconds
+            )  # This also replaces the call's deadline on the scoreboard.
         else:
-            self.board.write_activity(owned.offset, _BOARD_PREPARING)
+            self.scoreboard.write_activity(owned.offset, _SCOREBOARD_PREPARING)
 
     def replace_call(self, call: HandlerCall, following: HandlerCall | None) -> HandlerCall | None:
         """Replace a call with its lease's next call and return that, or finish the lease."""
@@ -390,9 +398,9 @@ class LeaseTable:
                 self._finish(owned, Settlement.ack(owned.lease, owned.done))
                 return None
             owned.move(RUNNING)
-            # The board shows what a crash would interrupt. The preparation has ended, and the next
-            # call only counts as running once `begin()` has recorded it.
-            self.board.write_activity(owned.offset, _BOARD_RAN)
+            # The scoreboard shows what a crash would interrupt. The preparation has ended, and the
+            # next call only counts as running once `begin()` has recorded it.
+            self.scoreboard.write_activity(owned.offset, _SCOREBOARD_RAN)
             # The limit on how long a lease keeps its thread applies to all of its calls together.
             following.admitted_at = call.admitted_at
             owned.handler = following.handler
@@ -445,12 +453,12 @@ class LeaseTable:
     # With the lock held ---------------------------------------------------------------------
 
     def _decode(self) -> None:
-        """Turn the rows that fetches have returned into leases, each with an entry on the board."""
+        """Turn the rows that fetches have returned into leases, each with a scoreboard entry."""
         while self._undecoded:
             source, rows, places, expires_at, lease_size, preferred = self._undecoded.pop(0)
             for index, (row, place) in enumerate(zip(rows, places, strict=True)):
                 lease = decode_lease(row)
-                offset = self.board.allocate()
+                offset = self.scoreboard.allocate()
                 owned = OwnedLease(source, lease, place, expires_at, lease_size, offset, [])
                 owned.was_preferred = index < preferred
                 # In both conditions, the first clause only saves a call for an ordinary row.
@@ -494,7 +502,9 @@ class LeaseTable:
         `is_charged` says whether an unacknowledged message counts towards --max-messages.
         """
         owned.move(FINISHED)
-        self.board.write_activity(owned.offset, _BOARD_RAN if owned.started else _BOARD_UNSTARTED)
+        self.scoreboard.write_activity(
+            owned.offset, _SCOREBOARD_RAN if owned.started else _SCOREBOARD_UNSTARTED
+        )
         # The usual lease has one message, which has run: nothing is unused, and `finish` has
         # already added any task result.
         if owned.lease.rest or not owned.started:
@@ -561,8 +571,7 @@ def _add_task_result(settlement: Settlement, call: HandlerCall) -> Settlement:
     """Add a task's expected error, or its return value unless its work was rolled back."""
     result = _get_result(call.deliveries[0])
     if result is not None and (settlement.outcome in ("ack", "decline") or call.is_committed):
-        # A faster `settlement._replace(result=result)`: the result is the last field.
-        return Settlement._make((*settlement[:-1], result))
+        return settlement._replace(result=result)
     return settlement
 
 

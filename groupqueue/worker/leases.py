@@ -103,7 +103,7 @@ class OwnedLease:
     claim_size: int
     """The number of messages that the claim requested."""
     offset: int
-    """The offset of the lease's entry on the board."""
+    """The offset of the lease's entry on the scoreboard."""
     deliveries: list[Delivery]
     """The messages that have been decoded so far, in order."""
     was_preferred: bool = False

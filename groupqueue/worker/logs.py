@@ -18,6 +18,7 @@ from groupqueue.core.exception_chains import get_exc_info
 from groupqueue.exceptions import HandlerTimeout, ServerUnavailable
 from groupqueue.periodic import get_schedules, log_halted
 from groupqueue.worker import console, log_escaping
+from groupqueue.worker.exit_codes import DISPATCHER_FAILED
 from groupqueue.worker.options import WorkerOptions
 
 log = logging.getLogger("groupqueue.worker")
@@ -38,7 +39,7 @@ _STOP_REASONS = {
     "SIGHUP": "it received SIGHUP",
     "SIGBREAK": "it received Ctrl-Break",
     "supervisor gone": "the supervisor has exited",
-    "pump failed": "the dispatcher raised an unexpected exception",
+    DISPATCHER_FAILED: "the dispatcher raised an unexpected exception",
     "handler overdue": "a handler timed out",
     "max_seconds": "it reached the --max-seconds limit",
     "max_messages": "it reached the --max-messages limit",

@@ -37,7 +37,6 @@ from groupqueue.registry.middleware import get_automatic_middleware
 from groupqueue.transport.connections import new_transport, new_transports
 from groupqueue.worker import debugging, log_thread, tasks
 from groupqueue.worker.background_threads import PeriodicThread
-from groupqueue.worker.board import NO_FILE, Board
 from groupqueue.worker.dispatch.dispatcher import Dispatcher
 from groupqueue.worker.dispatch.shard_client import ShardClient
 from groupqueue.worker.execution import context_variables, stray_loops
@@ -47,6 +46,7 @@ from groupqueue.worker.execution.database_connections import (
 )
 from groupqueue.worker.execution.shared_thread import watch_shared_thread
 from groupqueue.worker.exit_codes import (
+    DISPATCHER_FAILED,
     EXIT_CONFIGURATION,
     RECYCLING,
 )
@@ -56,6 +56,7 @@ from groupqueue.worker.leases import PREPARING, Source
 from groupqueue.worker.logs import OutageLoggers, configure_logging
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 from groupqueue.worker.process_limits import RecyclingLimits
+from groupqueue.worker.scoreboard import NO_FILE, Scoreboard
 from groupqueue.worker.services.bulk_jobs import BulkJobService
 from groupqueue.worker.services.code_watcher import CodeWatcher
 from groupqueue.worker.services.evictor import Evictor
@@ -81,7 +82,9 @@ LAST_STEP_SECONDS = 1.0
 MAX_HANDOVER_SECONDS = 300.0
 
 
-def run(options_json: str, commands: FileIO, *, report_to: int, board_fd: int = NO_FILE) -> int:
+def run(
+    options_json: str, commands: FileIO, *, report_to: int, scoreboard_fd: int = NO_FILE
+) -> int:
     """Run a worker process until it is stopped, and return the exit code."""
     options = WorkerOptions.from_json(options_json)
     configure_logging(options)
@@ -92,7 +95,7 @@ def run(options_json: str, commands: FileIO, *, report_to: int, board_fd: int = 
     if options.conn_max_age is not None:
         set_conn_max_age(float(options.conn_max_age))
     try:
-        process = WorkerProcess(options, Board(board_fd), report_to=report_to)
+        process = WorkerProcess(options, Scoreboard(scoreboard_fd), report_to=report_to)
     except GroupQueueError as error:
         log.error("Worker failed to start: %s", error, extra={"action": "start_failed"})
         return EXIT_CONFIGURATION
@@ -107,7 +110,7 @@ class WorkerProcess:
     the quarantined message would be blamed.
     """
 
-    def __init__(self, options: WorkerOptions, board: Board, *, report_to: int) -> None:
+    def __init__(self, options: WorkerOptions, scoreboard: Scoreboard, *, report_to: int) -> None:
         self._options = options
         self._report_to = report_to
         self._host = socket.gethostname()
@@ -123,7 +126,9 @@ class WorkerProcess:
         # Claiming messages.
         sources = _create_sources(options)
         self._table = LeaseTable(
-            concurrency=options.concurrency, max_messages=options.max_messages, board=board
+            concurrency=options.concurrency,
+            max_messages=options.max_messages,
+            scoreboard=scoreboard,
         )
         self._signal_thread = SignalThread()
         self._transports = new_transports(options.queues, fail_fast=True)
@@ -269,8 +274,8 @@ class WorkerProcess:
         self._report({"unimported": registry.get_unimported_modules()})
         # From here on, the supervisor needs the id to clean up after a crash.
         self._report({"worker_id": self.worker_id, "tag": self._shutdown.tag})
-        self._table.board.enable_dumps()
-        self._table.board.pulse()
+        self._table.scoreboard.enable_dumps()
+        self._table.scoreboard.pulse()
         self._watchdog.start()
         self._heartbeats.register()
         self._start_periodic_threads()
@@ -282,7 +287,7 @@ class WorkerProcess:
     def _prepare_for_handlers(self) -> None:
         """Install the database hooks, and capture the context in which handlers start."""
         stray_loops.watch(self._recycle)
-        watch_connections(self._table.board)
+        watch_connections(self._table.scoreboard)
         watch_shared_thread()
         check_pooled_connections()
         record_migration_files()
@@ -367,7 +372,9 @@ class WorkerProcess:
         except BaseException:
             log.exception("Dispatcher crashed", extra={"action": "pump_failed"})
             # A message that was being decoded or imported may have caused the error.
-            self._shutdown.abort("pump failed", has_crashed=lambda owned: owned.state is PREPARING)
+            self._shutdown.abort(
+                DISPATCHER_FAILED, has_crashed=lambda owned: owned.state is PREPARING
+            )
 
     def _on_loop_ended(self) -> NoReturn:
         """Exit after a handler has stopped the event loop. Any async call may have done so."""

@@ -181,7 +181,7 @@ class Shutdown:
         # remaining leases expire, as when a host dies.
         if self.is_orphaned:
             with contextlib.suppress(Exception):
-                SessionTerminator(self._table.board, self._worker_id).wait()
+                SessionTerminator(self._table.scoreboard, self._worker_id).wait()
         # Close the logs after the last step that may log, but before killing the subprocesses,
         # because a log handler may write to a subprocess.
         log_thread.call(_close_output)
@@ -272,7 +272,7 @@ class Shutdown:
             if error is None or call.is_committed:  # A committed call is acknowledged.
                 continue
             for owned in call.leases:
-                entry = self._table.board.read(owned.offset)
+                entry = self._table.scoreboard.read(owned.offset)
                 records[owned] = timeouts.record(
                     owned.source.prefix, entry, error, is_cause=call in causes
                 )

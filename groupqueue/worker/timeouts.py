@@ -18,7 +18,7 @@ from groupqueue.core.settlements import format_details
 from groupqueue.core.text_formatting import format_error
 from groupqueue.exceptions import HandlerTimeout
 from groupqueue.worker.blame import TIMEOUT
-from groupqueue.worker.board import Entry
+from groupqueue.worker.scoreboard import Entry
 
 log = logging.getLogger("groupqueue.worker")
 

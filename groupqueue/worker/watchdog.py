@@ -7,8 +7,8 @@ the process restart if it is still running after a second one.
 A *stall* is a period in which the watchdog couldn't run, because a handler held the GIL or the
 process was suspended. The running calls' deadlines are extended to make up for it.
 
-The *pulse* is a timestamp that the process keeps updating on its board. If a stall doesn't end, the
-pulse stops and the supervisor enforces the timeouts. See `supervisor.hang_detection`.
+The *pulse* is a timestamp that the process keeps updating on its scoreboard. If a stall doesn't
+end, the pulse stops and the supervisor enforces the timeouts. See `supervisor.hang_detection`.
 """
 
 from __future__ import annotations
@@ -191,7 +191,7 @@ class Watchdog(PeriodicThread):
         for call in running:
             call.deadline = math.inf
         for owned in self._table.all():
-            self._table.board.clear_deadline(owned.offset)
+            self._table.scoreboard.clear_deadline(owned.offset)
         self._set_debugged(running)
 
     def _set_debugged(self, calls: set[HandlerCall]) -> None:
@@ -237,7 +237,7 @@ class Watchdog(PeriodicThread):
 
     def _pulse(self) -> float:
         """Pulse, mark expired leases as lost, and return the seconds until the next expiry."""
-        self._table.board.pulse()
+        self._table.scoreboard.pulse()
         if self._is_orphaned:
             self._reset_exit_timer()
         next_expiry = self._expire_leases()
@@ -255,8 +255,8 @@ class Watchdog(PeriodicThread):
         else:
             frames = timeouts.get_thread_stack(call.thread)
             next_step = "restarting the process after giving other calls time to finish"
-        entries = [self._table.board.read(owned.offset) for owned in call.leases]
-        # The board names a lease's first message, but with --batch a later one may be running.
+        entries = [self._table.scoreboard.read(owned.offset) for owned in call.leases]
+        # The scoreboard names a lease's first message, but with --batch a later one may be running.
         entries[0] = entries[0]._replace(message_id=call.deliveries[0].id)
         if self._has_ended(call):
             return False  # The entries may already describe other messages.

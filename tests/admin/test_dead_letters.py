@@ -33,7 +33,7 @@ def sharded(
     default_client: redis.Redis, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> ShardedQueue:
     """A queue with more than a page of dead letters on each shard. Their payloads are "N-0"."""
-    monkeypatch.setattr("groupqueue.core.operations.dead_letter_reader.DEAD_LETTERS_PER_CALL", 100)
+    monkeypatch.setattr("groupqueue.core.inspection.dead_letter_reader.DEAD_LETTERS_PER_CALL", 100)
     sharded = ShardedQueue(default_client, settings)
     for number in range(1, COUNT + 1):
         sharded.dead_letter(number % SHARDS, f"{number}-0", error="KeyError: 'secret'")

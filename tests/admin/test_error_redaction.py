@@ -7,7 +7,7 @@ import pytest
 from groupqueue.actions import bulk
 from groupqueue.admin.pages import PAGES
 from groupqueue.core.calls import Settlement
-from groupqueue.core.operations.halted_group_search import HaltFilter
+from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.management.base import get_action_context
 from groupqueue.queues import get_queue
 from tests.admin.conftest import admin_url, control_url, publish_and_claim

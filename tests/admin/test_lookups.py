@@ -10,7 +10,7 @@ from django.test import Client
 
 from groupqueue import Outgoing, handler, publish, publish_many, registry
 from groupqueue.core import calls
-from groupqueue.outbox import listing
+from groupqueue.outbox import row_inspector
 from groupqueue.testing import run_until_empty
 from tests.admin.conftest import admin_url, get_page
 from tests.management.conftest import QueueHelper, run_cli
@@ -52,7 +52,7 @@ def test_lookups_cover_outbox_scheduled_messages_dead_letters_and_history(
     for arguments in (("find", "order"), ("explain", GROUP)):
         words = set(run_cli(*arguments).stdout.split())
         assert {"outbox", "scheduled", "dead-lettered", "succeeded"} <= words
-    monkeypatch.setattr(listing, "MAX_SCANNED_ROWS", 1)
+    monkeypatch.setattr(row_inspector, "MAX_SCANNED_ROWS", 1)
     assert run_cli("find", "order", "--json").document["related"]["incomplete"] == ["outbox"]
     assert run_cli("find", row_id).code == 0
 

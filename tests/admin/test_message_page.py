@@ -11,13 +11,13 @@ from django.db import DatabaseError
 from django.test import Client
 
 from groupqueue import Outgoing, get_queue, handler, publish, publish_many, registry
-from groupqueue.actions.message_details import find_message, lookup
 from groupqueue.admin.pages import message_detail
 from groupqueue.core.calls import Flow, ScriptCall, Settlement
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.inspection import search
+from groupqueue.core.inspection import message_finder
 from groupqueue.exceptions import InvalidMessage, ServerUnavailable
-from groupqueue.outbox.listing import OutboxUnavailable
+from groupqueue.outbox.row_inspector import OutboxUnavailable
+from groupqueue.reports.message_details import find_message, lookup
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.transport.shard_placement import FailedNodes
@@ -171,7 +171,7 @@ def test_message_is_found_at_any_position_of_its_group(
     publish_many([Outgoing("note", 1, group="long")] * 1200, on_commit=False)
     helper.queue.redrive(to_tail=True)  # The oldest id is now behind newer ones.
     publish_many([Outgoing("note", 1, group="long")] * 400, on_commit=False)
-    monkeypatch.setattr(search, "GROUP_MESSAGES_PER_CALL", 1100)
+    monkeypatch.setattr(message_finder, "GROUP_MESSAGES_PER_CALL", 1100)
     query = {"id": letter.message.id, "group": "long"}
 
     assert "ahead of it: 1,200." in get_page(viewer, admin_url("message"), **query).html
@@ -275,9 +275,9 @@ def test_group_json_is_not_redirected_to_the_followed_message(admin_client: Clie
 def test_history_leads_to_a_redriven_message_that_the_search_missed(
     helper: QueueHelper, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def give_up(*args: object, **kwargs: object) -> Flow[search.SearchResult]:
+    def give_up(*args: object, **kwargs: object) -> Flow[message_finder.SearchResult]:
         yield from ()
-        return search.SearchResult((), (), scanned=0, is_complete=False)
+        return message_finder.SearchResult((), (), scanned=0, is_complete=False)
 
     configure(settings, HISTORY={"count": 100})
     helper.publish("earlier")

@@ -10,11 +10,11 @@ from django.test import Client
 from django.utils.html import strip_tags
 
 from groupqueue import Delivery, handler, publish, registry
-from groupqueue.admin.pages import search
+from groupqueue.admin.pages import search_results
 from groupqueue.core.calls import Settlement
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
+from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.operations.bulk_jobs import BulkJob
-from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.queues import get_queue
 from groupqueue.transport.redis import RedisTransport
 from support.servers import Server
@@ -123,7 +123,7 @@ def test_incomplete_search_is_flagged(
     last = get_queue().peek(halted).messages[-1].id
     assert get_page(viewer, admin_url("find"), text=last).tables["messages-default"]
 
-    monkeypatch.setattr(search, "MAX_CALLS", 2)
+    monkeypatch.setattr(search_results, "MAX_CALLS", 2)
     page = get_page(viewer, admin_url("find"), text=last)
 
     assert "incomplete" in page.html

@@ -6,7 +6,7 @@ import pytest
 import redis
 from django.test import Client
 
-from groupqueue.admin.pages import payload_search
+from groupqueue.admin.pages import payload_matches
 from tests.admin.conftest import admin_url, get_page
 from tests.admin.html_parser import Page
 from tests.management.conftest import QueueHelper
@@ -24,7 +24,7 @@ def get_links(page: Page, part: str) -> list[str]:
 def test_search_leads_to_a_dead_letter(
     admin_client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(payload_search, "PAGE_SIZE", 1)
+    monkeypatch.setattr(payload_matches, "PAGE_SIZE", 1)
 
     first = get_page(admin_client, admin_url("payloads"), text="zoË")
     second = Page(admin_client.get(get_links(first, "cursor=")[-1]))

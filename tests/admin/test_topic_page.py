@@ -300,7 +300,7 @@ def test_retry_job_requires_a_topic_and_nothing_else() -> None:
 def test_waiting_groups_do_not_crowd_out_failing_ones(
     helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("groupqueue.core.operations.error_summary.GROUPS_PER_CALL", 20)
+    monkeypatch.setattr("groupqueue.core.inspection.error_summary.GROUPS_PER_CALL", 20)
     queue = get_queue()
     for number in range(5):
         fail(helper, f"halted-{number}", TOPIC, halt=True)

@@ -20,8 +20,8 @@ from django.core.management import call_command  # noqa: E402
 from groupqueue import Outgoing, get_queue, publish, publish_many  # noqa: E402
 from groupqueue.actions import bulk  # noqa: E402
 from groupqueue.core import calls  # noqa: E402
+from groupqueue.core.inspection.halted_group_finder import HaltFilter  # noqa: E402
 from groupqueue.core.inspection.running_calls import RunningCall, StackFrame, encode_report  # noqa: E402
-from groupqueue.core.operations.halted_group_search import HaltFilter  # noqa: E402
 from groupqueue.management.base import get_action_context  # noqa: E402
 from support.servers import wait_until  # noqa: E402
 from tests.browser.shop.tasks import send_welcome  # noqa: E402

@@ -10,13 +10,14 @@ from typing import Any
 import pytest
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Settlement
+from groupqueue.core.calls import FetchResult, Settlement
 from groupqueue.core.calls.common import chunked
 from groupqueue.core.calls.dead_letters import MAX_DROPPED_PER_CALL, MAX_REDRIVEN_PER_CALL
 from groupqueue.core.calls.integrity import MAX_AUDITED_PER_CALL
 from groupqueue.core.calls.operations import MAX_PURGED_PER_CALL
 from groupqueue.core.calls.publish import MAX_MESSAGES_PER_CALL
 from groupqueue.core.calls.worker import MAX_LEASES_PER_CALL, Preference, validate_min_priority
+from groupqueue.core.codec import Content
 from groupqueue.core.messages import MAX_BATCH, Envelope, EnvelopeOptions, Lease, Leased
 from groupqueue.core.settlements import Settled
 from groupqueue.core.text_formatting import (
@@ -26,6 +27,7 @@ from groupqueue.core.text_formatting import (
 )
 from groupqueue.core.validators import to_milliseconds
 from groupqueue.exceptions import InvalidArgument, StaleLease
+from groupqueue.worker.call import CallResult
 from tests.table_rows import row
 
 LEASE = Lease(
@@ -316,3 +318,34 @@ def test_each_script_has_a_builder_in_the_module_named_after_its_folder():
         for script in scripts - {"publish_with"}:
             if not script.startswith("_"):
                 assert getattr(module, script).__module__.startswith(module.__name__)
+
+
+def test_tuples_that_bypass_their_constructors_have_the_expected_fields():
+    """Hot paths build these by position, so a new field must be added there too."""
+    assert Settlement.ack(LEASE) == Settlement("ack", LEASE, done=1)
+    assert Settled._fields == ("word", "left")
+    assert Content._fields == ("topic", "payload", "headers")
+    assert CallResult._fields == ("finished", "seconds", "settlement", "error")
+    assert [name for name in Lease._fields if name not in Lease._field_defaults] == [
+        "group",
+        "token",
+        "id",
+        "payload",
+        "priority",
+        "deliveries",
+        "failures",
+        "published_ms",
+        "expires_ms",
+    ]
+    assert FetchResult._fields == (
+        "settled",
+        "leases",
+        "wait_ms",
+        "expired",
+        "dead_lettered",
+        "rows",
+        "is_joining",
+        "places",
+        "paused_topics",
+        "cancelled",
+    )

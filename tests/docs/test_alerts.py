@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from groupqueue.actions.problems import SEVERITIES
+from groupqueue.reports.problems import SEVERITIES
 from tests.markdown import DOCS
 from tests.test_monitoring import PROMTOOL
 

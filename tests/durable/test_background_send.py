@@ -29,7 +29,7 @@ from groupqueue import apublish, get_queue, publish, registry
 from groupqueue.common import key_prefix_for_tests
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.integrations.opentelemetry import OpenTelemetryMiddleware
-from groupqueue.outbox import listing, pending_rows, queries, web_process
+from groupqueue.outbox import pending_rows, queries, row_inspector, web_process
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.outbox.senders import background
 from groupqueue.signals import message_published
@@ -383,13 +383,13 @@ def test_status_of_an_unsent_message_is_waiting(sender: Sender):
 
 @ON_POSTGRESQL
 def test_status_finds_a_message_that_is_sent_meanwhile(sender: Sender, monkeypatch: Any):
-    find_waiting = listing.find_waiting
+    find_waiting = row_inspector.find_waiting
 
     def send_and_find(*arguments: Any) -> Any:
         relay()
         return find_waiting(*arguments)
 
-    monkeypatch.setattr(listing, "find_waiting", send_and_find)
+    monkeypatch.setattr(row_inspector, "find_waiting", send_and_find)
     with sender.stuck():
         assert get_state(*publish_range(1)) == "waiting"
 

@@ -170,14 +170,14 @@ def test_idle_relay_still_records_its_presence(poller) -> None:
     assert read_state()[state.RELAYED_AT] > 1
 
 
-def test_follower_asks_again_when_the_role_may_have_expired(clock, default_client) -> None:
-    role = f"{get_queue().prefix}:relay:{KeptRows('default', 'default').database}"
-    default_client.set(role, "leader", ex=3600)
+def test_follower_asks_again_when_the_lease_may_have_expired(clock, default_client) -> None:
+    lease = f"{get_queue().prefix}:relay:{KeptRows('default', 'default').database}"
+    default_client.set(lease, "leader", ex=3600)
     follower = Poller(clock)
     follower.poll()
     assert [follower.poll(), follower.poll()] == [(0, 0), (0, 0)]
 
-    default_client.delete(role)
+    default_client.delete(lease)
     follower.poll()
 
     assert follower.table.is_leader

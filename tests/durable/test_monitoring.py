@@ -6,12 +6,12 @@ import pytest
 from django.db import OperationalError
 
 from groupqueue import get_queue
-from groupqueue.actions.problems import find_problems
 from groupqueue.core import calls
 from groupqueue.outbox.backlog import get_backlog
 from groupqueue.outbox.durable import missing
 from groupqueue.outbox.durable.restoring import Restorer
 from groupqueue.outbox.durable.rows import KeptRows
+from groupqueue.reports.problems import find_problems
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from tests.durable.conftest import ALL_DATABASES, publish_range, record, relay

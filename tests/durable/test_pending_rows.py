@@ -14,12 +14,12 @@ from groupqueue import Outgoing, get_queue, publish, publish_many, signals
 from groupqueue.conf import get_config
 from groupqueue.core.inspection.dead_letters import ALL_DEAD_LETTERS
 from groupqueue.exceptions import ServerUnavailable
-from groupqueue.outbox import listing, pending_rows, queries
+from groupqueue.outbox import pending_rows, queries, row_inspector
 from groupqueue.outbox.backlog import get_backlog
 from groupqueue.outbox.durable.rows import KeptRows
-from groupqueue.outbox.listing import count_rows as count_listed_rows
-from groupqueue.outbox.listing import list_rows
 from groupqueue.outbox.models import OutgoingMessage
+from groupqueue.outbox.row_inspector import count_rows as count_listed_rows
+from groupqueue.outbox.row_inspector import list_rows
 from groupqueue.outbox.senders import keeping
 from groupqueue.publishing.encoding import prepare
 from groupqueue.transport.connections import get_transport
@@ -229,8 +229,8 @@ def test_building_listed_rows_does_not_count_towards_query_timeout(monkeypatch) 
         yield
         events.append("timeout ended")
 
-    monkeypatch.setattr(listing, "query_timeout", query_timeout)
-    monkeypatch.setattr(listing, "OutboxRow", lambda **_: events.append("row built"))
+    monkeypatch.setattr(row_inspector, "query_timeout", query_timeout)
+    monkeypatch.setattr(row_inspector, "OutboxRow", lambda **_: events.append("row built"))
     list_rows("default")
     assert events == ["timeout ended", "row built"]
 

@@ -266,7 +266,7 @@ def test_copied_database_is_refused(snapshots) -> None:
     fill_queue()
     rows = count_rows()
     snapshots.flush()
-    state.write("default", "default", {state.ORIGIN: {"redis": "other", "database": "other"}})
+    state.write("default", "default", {state.PROVENANCE: {"redis": "other", "database": "other"}})
 
     result = run_cli("purge", "--all", "--yes")
 

@@ -29,7 +29,7 @@ pytestmark = ON_POSTGRESQL
 
 @pytest.mark.parametrize("options", [{}, {"server_side_binding": True}])
 def test_message_takes_one_statement_and_survives_a_loss(options, snapshots) -> None:
-    publish("t", "records the origin", group=None)
+    publish("t", "records the provenance", group=None)
 
     with connected_with(**options), CaptureQueriesContext(connection) as captured:
         message_id = publish("t", 0, group=None)

@@ -16,9 +16,9 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.codec import JSONCodec
 from groupqueue.core.inspection.dead_letters import ALL_DEAD_LETTERS, DeadLetterFilter
+from groupqueue.core.inspection.halted_group_finder import ALL_HALTED, HaltFilter
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobView
 from groupqueue.core.operations.bulk_runner import run_job
-from groupqueue.core.operations.halted_group_search import ALL_HALTED, HaltFilter
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
 from tests.management.conftest import QueueHelper, run_cli
 from tests.table_rows import row

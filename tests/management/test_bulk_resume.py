@@ -8,7 +8,7 @@ import pytest
 
 from groupqueue import publish
 from groupqueue.core.calls import Settlement
-from groupqueue.core.operations.halted_group_search import HaltFilter
+from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.exceptions import InvalidArgument
 from tests.management.conftest import QueueHelper, run_cli, type_input
 from tests.table_rows import row

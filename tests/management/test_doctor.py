@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from groupqueue import get_queue
-from groupqueue.actions.problems import find_problems
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.operations.integrity import FAULT_KINDS
 from groupqueue.core.topic_statistics import TopicStats
+from groupqueue.reports.problems import find_problems
 from support.keys import ShardKeys
 from support.servers import free_port
 from tests.management.conftest import QueueHelper, dump_keys, run_cli, type_input

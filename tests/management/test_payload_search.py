@@ -13,7 +13,7 @@ import pytest
 from groupqueue import Outgoing, get_queue, publish, publish_many
 from groupqueue.core.calls import Settlement
 from groupqueue.core.codec import Content
-from groupqueue.payloads import search
+from groupqueue.reports import payload_finder
 from groupqueue.testing import fake_redis, reset_fake_redis
 from tests.management.conftest import QueueHelper, run_cli
 
@@ -100,7 +100,7 @@ def test_continued_search_finds_each_message_once(
 ) -> None:
     reset_fake_redis()
     configure(settings, **options)
-    monkeypatch.setattr(search, "MAX_SCANNED", 90)
+    monkeypatch.setattr(payload_finder, "MAX_SCANNED", 90)
     messages = [Outgoing("t", number % 2, group=f"g{number}") for number in range(groups)]
     messages += [Outgoing("t", 0, group="deep")] * 100 + [Outgoing("t", 1, group="deep")] * 50
     messages += [Outgoing("t", 1, group="later", delay="1h")] * 50
@@ -133,7 +133,7 @@ def test_handling_messages_does_not_hide_others_from_a_continued_search(
 
 
 def test_search_stops_at_its_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(search, "MAX_SECONDS", 0)
+    monkeypatch.setattr(payload_finder, "MAX_SECONDS", 0)
 
     result = run_cli("find", "ada", "--payloads")
 

@@ -6,11 +6,10 @@ import pytest
 
 from groupqueue import Outgoing, publish, publish_many
 from groupqueue.core.calls import Settlement
-from groupqueue.core.inspection import group_ranking
+from groupqueue.core.inspection import error_summary, group_ranking
 from groupqueue.core.inspection.group_ranking import Order, RankedGroups
-from groupqueue.core.inspection.search import SearchResult
-from groupqueue.core.operations import error_summary
-from groupqueue.core.operations.halted_group_search import HaltFilter
+from groupqueue.core.inspection.halted_group_finder import HaltFilter
+from groupqueue.core.inspection.message_finder import SearchResult
 from groupqueue.exceptions import InvalidArgument
 from support.servers import wait_for_next_ms
 from tests.management.conftest import QueueHelper, run_cli

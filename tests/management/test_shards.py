@@ -15,11 +15,11 @@ from groupqueue.core import calls
 from groupqueue.core.codec import JSONCodec
 from groupqueue.core.inspection import cross_shard_pagination
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
+from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.inspection.snapshot import encode_running
 from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobView
 from groupqueue.core.operations.bulk_runner import run_job
-from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.core.topic_statistics import TopicStats
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable, WrongShards
 from groupqueue.integrations import prometheus

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.inspection.group_ranking import rank_groups
-from groupqueue.core.inspection.search import find
+from groupqueue.core.inspection.message_finder import find
 from groupqueue.core.operations.integrity import audit_queue, repair_queue
 from groupqueue.core.shard_router import Shards
 from tests.model.base_rules import WORKERS, BaseRules, choices, step

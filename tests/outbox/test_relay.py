@@ -42,7 +42,7 @@ def test_relay_sends_leftover_rows_and_later_marks_their_ids_for_expiry(
     assert default_client.zscore(relayed, message_id) > 0
 
 
-def test_idle_relay_only_renews_its_role_until_the_interval_has_passed(
+def test_idle_relay_only_renews_its_lease_until_the_interval_has_passed(
     configure: Configure, default_client: redis.Redis, django_assert_num_queries: Any
 ) -> None:
     configure(RELAY_INTERVAL="1h")

@@ -17,8 +17,8 @@ from groupqueue.database import query_timeouts
 from groupqueue.outbox import sql as statements
 from groupqueue.outbox.backlog import get_backlog
 from groupqueue.outbox.inbox import queries as inbox_queries
-from groupqueue.outbox.listing import OutboxUnavailable, list_rows
 from groupqueue.outbox.models import OutgoingMessage
+from groupqueue.outbox.row_inspector import OutboxUnavailable, list_rows
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.execution import database_connections

@@ -99,22 +99,22 @@ def test_missing_replicas_are_logged_right_after_an_outage(
     assert "CONFIRM requirement" in caplog.text
 
 
-def test_relay_remembers_kept_rows_while_another_worker_has_the_role(
+def test_relay_remembers_kept_rows_while_another_worker_has_the_lease(
     default_client: redis.Redis, sent_ids: list[str]
 ) -> None:
     write_rows(range(8))
     worker = new_relay()
     worker.poll()
-    role = f"{get_transport().prefix}:relay:{queries.get_database_name('default')}"
-    default_client.set(role, "other")
+    lease = f"{get_transport().prefix}:relay:{queries.get_database_name('default')}"
+    default_client.set(lease, "other")
     worker.poll()
-    default_client.delete(role)
+    default_client.delete(lease)
     sent_ids.clear()
 
     worker.poll()
 
     assert len(sent_ids) == 1
-    default_client.set(role, "other")
+    default_client.set(lease, "other")
     OutgoingMessage.objects.all().delete()
     worker.poll()
     assert not worker._progress.unconfirmed.ids

@@ -34,7 +34,6 @@ from groupqueue import (
     publish,
     registry,
 )
-from groupqueue.actions.problems.reading import read_evidence
 from groupqueue.core import calls
 from groupqueue.core.identifiers import get_timestamp_ms
 from groupqueue.core.operations.audit_log import read_actions
@@ -47,6 +46,7 @@ from groupqueue.outbox.inbox import queries as inbox_queries
 from groupqueue.outbox.models import KeptMessage, OutgoingMessage
 from groupqueue.outbox.relay import TableRelay
 from groupqueue.registry import tasks as task_registry
+from groupqueue.reports.problems.reading import read_evidence
 from groupqueue.tasks import cancel, get_progress, pickling
 from groupqueue.tasks.compat import InvalidTask
 from groupqueue.testing import run_until_empty

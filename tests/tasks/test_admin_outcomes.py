@@ -12,9 +12,9 @@ from django.contrib.auth.models import Permission, User
 from django.test import Client
 
 from groupqueue import get_queue
-from groupqueue.actions.topic_details import TopicDetails
 from groupqueue.core import calls
 from groupqueue.core.topic_statistics import TopicStats
+from groupqueue.reports.topic_details import TopicDetails
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from tests.admin.conftest import admin_url, get_page

@@ -16,11 +16,11 @@ from django.utils import timezone
 from django.utils.html import strip_tags
 
 from groupqueue import get_queue
-from groupqueue.actions import topic_details
 from groupqueue.core import calls
 from groupqueue.core.generated_groups import CONCURRENCY_PREFIX
 from groupqueue.core.inspection import dead_letter_errors, topic_messages
 from groupqueue.core.inspection.running_calls import RunningCall, encode_report
+from groupqueue.reports import topic_details
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from tests.admin.conftest import admin_url, get_page

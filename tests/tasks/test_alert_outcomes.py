@@ -16,9 +16,9 @@ import redis
 from django.test import Client, TestCase
 
 from groupqueue import Snooze
-from groupqueue.actions.problems import find_problems
 from groupqueue.exceptions import HandlerTimeout
 from groupqueue.monitoring import responses
+from groupqueue.reports.problems import find_problems
 from tests.tasks.conftest import Define
 from tests.tasks.simulated_site import SimulatedSite
 from tests.test_problems import MINUTE, check

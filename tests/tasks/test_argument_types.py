@@ -21,7 +21,7 @@ from groupqueue import get_queue, publish
 from groupqueue.core.codec import to_json_types
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.exceptions import InvalidMessage, UnknownTask
-from groupqueue.payloads.export import export_dead_letters
+from groupqueue.reports.dead_letter_export import export_dead_letters
 from groupqueue.tasks import compat, enqueue_many, redact_arguments
 from groupqueue.testing import capture_published, run_until_empty
 from tests.admin.conftest import admin_url

@@ -19,12 +19,12 @@ from django.core.management import call_command
 from django.db import transaction
 
 from groupqueue import get_queue
-from groupqueue.actions.problems import find_problems
 from groupqueue.core import calls
 from groupqueue.core.identifiers import derive_id, new_id
 from groupqueue.core.server_memory import Memory, parse_memory
 from groupqueue.exceptions import ServerOutOfMemory
 from groupqueue.outbox.backlog import get_backlog
+from groupqueue.reports.problems import find_problems
 from groupqueue.tasks import cancel, get_progress, report_progress
 from groupqueue.tasks.compat import TaskResultDoesNotExist
 from groupqueue.testing import run_until_empty
@@ -419,7 +419,7 @@ def test_eviction_starts_in_time_without_info_in_scripts(
     store_results(client, 1000)
     fill_to(client, 0.8)
     edit_scripts(monkeypatch, '"INFO"', '"FORBIDDEN"')
-    assert new_eviction().hold_role().memory is None
+    assert new_eviction().hold_lease().memory is None
 
     evict_until(client, None, max_keys=950)
 
@@ -440,7 +440,7 @@ def test_eviction_is_left_to_a_server_with_its_own_policy(
     server = new_eviction()
     shard = Shard("default", queue.prefix, get_transport())
 
-    assert not eviction.needs_room(shard, server.hold_role().memory)
+    assert not eviction.needs_room(shard, server.hold_lease().memory)
     assert server.make_room()
 
     assert client.exists(*keys) == 10
@@ -538,7 +538,7 @@ def test_history_and_metrics_give_way_to_live_work(
 
 
 def test_one_worker_evicts_at_a_time(default_client: Any) -> None:
-    new_eviction("first").hold_role(600)
+    new_eviction("first").hold_lease(600)
 
     with pytest.raises(EvictionInterrupted):
         new_eviction("second").make_room()

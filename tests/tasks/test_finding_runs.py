@@ -12,12 +12,12 @@ from django.utils.html import escape
 from uuid_utils import uuid7
 
 from groupqueue import Outgoing, get_queue, handler, handlers, publish, publish_many, registry
-from groupqueue.actions import topic_details
 from groupqueue.core import calls
 from groupqueue.core.display_names import to_label
 from groupqueue.core.inspection import history_scan
 from groupqueue.core.inspection.snapshot import encode_running
 from groupqueue.core.message_history import RawEntry, encode_entry, encode_page
+from groupqueue.reports import topic_details
 from groupqueue.tasks import cancel
 from groupqueue.testing import run_until_empty
 from tests.admin.conftest import act_url, admin_url, control_url, get_page

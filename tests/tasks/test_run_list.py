@@ -14,11 +14,11 @@ from django.test import Client
 from django.utils import timezone
 
 from groupqueue import get_queue, handler, handlers, publish, registry
-from groupqueue.actions import runs
 from groupqueue.core.inspection import history_scan
 from groupqueue.core.inspection.history_scan import HistoryFilter
 from groupqueue.core.message_history import RawEntry, encode_entry, encode_page
 from groupqueue.exceptions import ServerUnavailable
+from groupqueue.reports import runs
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.shard_placement import FailedNodes

@@ -11,11 +11,11 @@ import pytest
 from django.test import Client
 
 from groupqueue import get_queue, publish
-from groupqueue.actions import runs
-from groupqueue.admin import argument_search
-from groupqueue.admin.pages import search
+from groupqueue.admin import argument_finder
+from groupqueue.admin.pages import search_results
 from groupqueue.core.inspection import history_scan
-from groupqueue.payloads import search as payload_search
+from groupqueue.reports import payload_finder as payload_search
+from groupqueue.reports import runs
 from groupqueue.tasks import redact_arguments
 from groupqueue.testing import run_until_empty
 from tests.admin.conftest import admin_url, get_page
@@ -136,14 +136,14 @@ def test_outbox_rows_are_searched(
     page = find(admin_client, "475047504750")
 
     assert column(page.tables["outbox-default"], "Call") == ["invoice(475047504750)"]
-    monkeypatch.setattr(argument_search, "MAX_OUTBOX_ROWS", 1)
+    monkeypatch.setattr(argument_finder, "MAX_OUTBOX_ROWS", 1)
     assert "outbox" in get_gaps(find(admin_client, "475047504750"))
 
 
 def test_backlog_does_not_hide_dead_letters(
     jobs: Any, admin_client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(argument_search, "MAX_SCANNED", 2)
+    monkeypatch.setattr(argument_finder, "MAX_SCANNED", 2)
     jobs.mail.enqueue(4750)
     for number in range(3):
         jobs.invoice.using(group=f"invoice-{number}").enqueue(number)
@@ -159,7 +159,7 @@ def test_backlog_does_not_hide_dead_letters(
 def test_search_continues_after_the_last_match(
     jobs: Any, admin_client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(search, "MAX_RESULTS", 1)
+    monkeypatch.setattr(search_results, "MAX_RESULTS", 1)
     for number in (1, 2):
         jobs.mail.enqueue(f"zoë {number}")
     run_until_empty(raise_errors=False)
@@ -177,7 +177,7 @@ def test_runs_beyond_the_limit_are_reported(
     jobs: Any, admin_client: Client, default_client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(history_scan, "FIRST_READ_BYTES", 1)
-    monkeypatch.setattr(argument_search, "MAX_HISTORY_CALLS", 1)
+    monkeypatch.setattr(argument_finder, "MAX_HISTORY_CALLS", 1)
     jobs.note.enqueue("needle")
     run_until_empty()
     store_page(default_client, default_client.time()[0] + 60, 0)

@@ -12,7 +12,7 @@ import redis
 from django.utils.translation import gettext_lazy
 
 from groupqueue import Reject, get_queue
-from groupqueue.actions.message_details import find_message
+from groupqueue.reports.message_details import find_message
 from groupqueue.tasks.compat import TaskError
 from groupqueue.testing import run_until_empty
 from tests.tasks.conftest import Define

@@ -9,11 +9,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from groupqueue.actions.problems.reading import SUCCESS_MINUTES
 from groupqueue.conf import PENDING_RESULT_RETENTION_SECONDS
 from groupqueue.core.calls import durable
 from groupqueue.core.inspection.worker_status import HEARTBEAT_TIMEOUT_SECONDS
 from groupqueue.core.messages import HEADER_LENGTH, ID_LENGTH, TIMESTAMP_LENGTH
+from groupqueue.reports.problems.reading import SUCCESS_MINUTES
 from groupqueue.transport import scripts
 from tests.transport import lua_files
 

@@ -98,6 +98,7 @@ def test_wait_raises_if_server_is_unresponsive_or_killed(
 def test_wait_cannot_be_interrupted_with_fakeredis(transport: RedisTransport):
     faked = RedisTransport(fakeredis.FakeRedis(), "gq:{q:0}")
 
-    assert transport.breaks_off
-    assert not faked.breaks_off
+    assert transport.is_wait_interruptible
+    assert transport.breaks_off  # Its old name.
+    assert not faked.is_wait_interruptible
     assert faked.wait_for_wakeup(0.01, should_continue=lambda: False) is False

@@ -20,7 +20,6 @@ from groupqueue.core import calls
 from groupqueue.exceptions import HandlerTimeout, Reject, Retry, ServerUnavailable, Snooze
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker import shutdown, timeouts
-from groupqueue.worker.board import Activity
 from groupqueue.worker.call import HandlerCall
 from groupqueue.worker.dispatch.planner import Planner
 from groupqueue.worker.dispatch.shard_client import ShardClient
@@ -30,6 +29,7 @@ from groupqueue.worker.lease_renewal import mark_lost, release_all
 from groupqueue.worker.lease_table import LeaseTable
 from groupqueue.worker.leases import FINISHED, PREPARING, OwnedLease, Source
 from groupqueue.worker.options import ClaimShares, WorkerOptions
+from groupqueue.worker.scoreboard import Activity
 from tests.worker.simulation_checks import Message, Oracle, check_table
 
 CLOCK_KEY = "simulated-clock"
@@ -115,7 +115,7 @@ class Simulation:
             raise AssertionError("the queue did not drain")
         finally:
             for process in self.processes:
-                process.table.board.close()
+                process.table.scoreboard.close()
 
     def is_fault(self, probability: float) -> bool:
         return self.has_faults and self.random.random() < probability * self._fault_rate
@@ -209,7 +209,7 @@ class Simulation:
         try:
             self.choose(weights)
         except ProcessEnded:
-            process.table.board.close()
+            process.table.scoreboard.close()
             self.processes[self.processes.index(process)] = self._start_process(
                 is_isolated=process.is_isolated
             )
@@ -450,7 +450,7 @@ class Process:
             }
             records = []
             for owned in stuck:
-                entry = table.board.read(owned.offset)
+                entry = table.scoreboard.read(owned.offset)
                 record = partial(timeouts.record, is_cause=entry.activity is Activity.RUNNING)
                 records.append((owned.source, record(owned.source.prefix, entry, HandlerTimeout())))
             release_all(self.worker_id, {"default": transport}, sources, finished, records)
@@ -461,11 +461,11 @@ class Process:
         self.kill()
 
     def kill(self, *, is_poison: bool = False) -> None:
-        """Die, and let the supervisor end the leases according to the board."""
+        """Die, and let the supervisor end the leases according to the scoreboard."""
         simulation, oracle, leases = self._simulation, self._oracle, self.table.all()
         simulation.trace.append(f"{self.worker_id} died")
         oracle.check_settlements(leases)
-        entries = self.table.board.read_all()
+        entries = self.table.scoreboard.read_all()
         started = [owned for owned in leases if owned in oracle.begun or owned.state is PREPARING]
         unstarted = [owned for owned in leases if owned not in started and oracle.is_valid(owned)]
         for owned in filter(oracle.is_valid, started):

@@ -13,7 +13,6 @@ from groupqueue.conf import QueueConfig
 from groupqueue.core.calls import FetchResult, Settlement
 from groupqueue.core.delivery import Delivery
 from groupqueue.handlers import registered
-from groupqueue.worker.board import Activity
 from groupqueue.worker.call import HandlerCall
 from groupqueue.worker.dispatch.planner import Planner
 from groupqueue.worker.lease_table import LeaseTable
@@ -26,6 +25,7 @@ from groupqueue.worker.leases import (
     WAITING,
     OwnedLease,
 )
+from groupqueue.worker.scoreboard import Activity
 
 
 def check_table(
@@ -36,7 +36,7 @@ def check_table(
     assert len(table.running) <= table.concurrency
     _check_containers(table, planner, leases)
     _check_counts(table, leases)
-    _check_board(table, begun)
+    _check_scoreboard(table, begun)
     _check_isolation(table)
 
 
@@ -248,12 +248,12 @@ def _check_counts(table: LeaseTable, leases: Sequence[OwnedLease]) -> None:
     assert Counter(delivery for delivery, _ in table.get_running()) == Counter(running)
 
 
-def _check_board(table: LeaseTable, begun: Collection[OwnedLease]) -> None:
+def _check_scoreboard(table: LeaseTable, begun: Collection[OwnedLease]) -> None:
     calls = {owned: call for call in table.running if call.started_at for owned in call.leases}
     started = [owned for owned in table.all() if owned in begun]
-    assert len(table.board.read_all()) == len(started)
+    assert len(table.scoreboard.read_all()) == len(started)
     for owned in started:
-        entry, lease = table.board.read(owned.offset), owned.lease
+        entry, lease = table.scoreboard.read(owned.offset), owned.lease
         assert (entry.shard, entry.token) == (owned.source.shard, lease.token)
         assert (entry.key, entry.message_id) == (lease.key, lease.id)
         if call := calls.get(owned):

@@ -35,7 +35,7 @@ def test_thread_pauses_until_a_lease_is_claimed(
 
     worker.claim()
 
-    assert worker.table.board.pulsed_at
+    assert worker.table.scoreboard.pulsed_at
     wait_until(lambda: step.call_count > 3, "regular steps")
     thread.stop()
     thread.join()

@@ -29,8 +29,10 @@ class Process:
         worker.table.begin(self.call)
         self.restart, self.popen = mock.Mock(), mock.Mock(**{"poll.return_value": None})
         self.table = worker.table
-        self._board = worker.table.board
-        self._child = ChildProcess(0, WorkerOptions(queues=(queue,)), self.popen, board=self._board)
+        self._scoreboard = worker.table.scoreboard
+        self._child = ChildProcess(
+            0, WorkerOptions(queues=(queue,)), self.popen, scoreboard=self._scoreboard
+        )
         self._watchdog = watchdog.Watchdog(
             worker.table,
             mock.Mock(blocked_seconds=0),
@@ -44,14 +46,14 @@ class Process:
             self.clock.now += 0.1
             hang_detection.kill_if_hung(self._child)
             if is_responsive:
-                self._board.pulse()
+                self._scoreboard.pulse()
                 self._watchdog.check(self.clock.now)
 
 
 @pytest.fixture
 def process(harness: WorkerHarness, monkeypatch: pytest.MonkeyPatch) -> Process:
     clock = Clock()
-    for name in ("board", "lease_table", "watchdog", "supervisor.hang_detection"):
+    for name in ("scoreboard", "lease_table", "watchdog", "supervisor.hang_detection"):
         monkeypatch.setattr(f"groupqueue.worker.{name}.time", clock)
     monkeypatch.setattr(hang_detection, "_request_dump", lambda *_: "a stack")
     monkeypatch.setattr(registry, "_handlers", {})

@@ -21,12 +21,12 @@ from groupqueue.admin.pages import (
     group_list,
     message_detail,
     outbox,
-    payload_search,
+    payload_matches,
     periodic,
     queue_dashboard,
     runs,
     scheduled,
-    search,
+    search_results,
     topic_detail,
     workers,
 )
@@ -67,9 +67,9 @@ PAGES: Mapping[str, Page] = {
     "workers": Page(_("Workers"), workers.get_blocks),
     "jobs": Page(_("Bulk actions"), bulk_jobs.get_blocks, refresh_seconds=2),
     "log": Page(_("Audit log"), audit_log.get_blocks),
-    SEARCH: Page(_("Search for"), search.get_blocks, "text", refresh_seconds=0),
+    SEARCH: Page(_("Search for"), search_results.get_blocks, "text", refresh_seconds=0),
     "payloads": Page(
-        _("Search payloads for"), payload_search.get_blocks, "text", refresh_seconds=0
+        _("Search payloads for"), payload_matches.get_blocks, "text", refresh_seconds=0
     ),
     "group": Page(_("Group"), group_detail.get_blocks, "group", group_detail.get_json),
     "topic": Page(_("Task or topic"), topic_detail.get_blocks, "topic"),

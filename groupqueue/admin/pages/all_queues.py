@@ -7,7 +7,6 @@ from dataclasses import replace
 from django.utils.translation import gettext as _
 
 from groupqueue import conf
-from groupqueue.actions.problems import Problem, find_problems
 from groupqueue.admin import formatting
 from groupqueue.admin.backlog_tables import tiers_table
 from groupqueue.admin.components import Block, Column, Columns, Row, Table, numeric
@@ -19,6 +18,7 @@ from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.trends import DRAIN_MINUTES
 from groupqueue.exceptions import GroupQueueError, WrongShards
 from groupqueue.outbox.backlog import get_backlog
+from groupqueue.reports.problems import Problem, find_problems
 from groupqueue.transport.shard_placement import is_on_known_node
 
 MAX_GRAPHS = 4

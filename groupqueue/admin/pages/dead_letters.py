@@ -12,7 +12,6 @@ from django.utils.translation import gettext as _
 from groupqueue import conf
 from groupqueue.actions.base import ActionContext
 from groupqueue.actions.bulk import record_export
-from groupqueue.actions.glossary import REASONS
 from groupqueue.admin import formatting, payload_display
 from groupqueue.admin.components import (
     Block,
@@ -33,11 +32,12 @@ from groupqueue.admin.filter_params import KIND_PARAMS, get_filter_params, parse
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import rate_field, reason_field
 from groupqueue.admin.request_state import PageContext
+from groupqueue.core.inspection.dead_letter_reader import DeadLetterScan, scan_newest
 from groupqueue.core.inspection.dead_letters import DeadLetter, DeadLetterFilter
-from groupqueue.core.operations.dead_letter_reader import DeadLetterScan, scan_newest
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
-from groupqueue.payloads.export import export_dead_letters
+from groupqueue.reports.dead_letter_export import export_dead_letters
+from groupqueue.reports.glossary import REASONS
 
 PAGE_SIZE = 25
 # The first page of a filtered list scans at least this many dead letters, to count the matches.

@@ -36,14 +36,14 @@ from groupqueue.admin.pages.dead_letter_summary import error_cells, summary_tabl
 from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
-from groupqueue.core.operations.error_summary import (
+from groupqueue.core.inspection.error_summary import (
     MAX_GROUPS_FOR_PAGES,
     ErrorKind,
     ErrorPage,
     read_error_groups,
     read_errors,
 )
-from groupqueue.core.operations.halted_group_search import HaltFilter
+from groupqueue.core.inspection.halted_group_finder import HaltFilter
 
 PAGE_SIZE = 25
 GROUPS_PER_PAGE = 50

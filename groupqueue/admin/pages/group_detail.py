@@ -10,8 +10,6 @@ from django.utils.translation import gettext as _
 from django.utils.translation import pgettext
 
 from groupqueue import conf
-from groupqueue.actions.glossary import REASONS
-from groupqueue.actions.inactive_messages import RelatedMessages, find_related
 from groupqueue.admin import formatting, payload_display
 from groupqueue.admin.components import (
     Block,
@@ -36,10 +34,12 @@ from groupqueue.admin.tracebacks import traceback_blocks
 from groupqueue.core import calls, json_output
 from groupqueue.core.generated_groups import is_generated
 from groupqueue.core.inspection.explanations import Explanation, decode_explanation
-from groupqueue.core.inspection.inactive_message_search import Query
+from groupqueue.core.inspection.inactive_message_finder import Query
 from groupqueue.core.inspection.stored_messages import MessagePage, StoredMessage
 from groupqueue.core.messages import SUBGROUP_SEPARATOR
 from groupqueue.core.text_formatting import printable, truncate
+from groupqueue.reports.glossary import REASONS
+from groupqueue.reports.inactive_messages import RelatedMessages, find_related
 
 MESSAGES_PER_PAGE = 20
 MAX_LOOKUP_CALLS = 30

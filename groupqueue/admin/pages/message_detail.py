@@ -10,15 +10,6 @@ from urllib.parse import quote
 from django.http import Http404
 from django.utils.translation import gettext as _
 
-from groupqueue.actions.glossary import REASONS
-from groupqueue.actions.message_details import (
-    MessageDetails,
-    describe_message,
-    find_message,
-    get_visible_result,
-    is_message_id,
-)
-from groupqueue.actions.message_details.base import TaskAttempt
 from groupqueue.admin import consequences, formatting, group_tables, payload_display
 from groupqueue.admin.components import (
     Block,
@@ -45,6 +36,15 @@ from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.json_output import json_or_repr
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import InvalidArgument
+from groupqueue.reports.glossary import REASONS
+from groupqueue.reports.message_details import (
+    MessageDetails,
+    describe_message,
+    find_message,
+    get_visible_result,
+    is_message_id,
+)
+from groupqueue.reports.message_details.base import TaskAttempt
 
 MAX_CALLS = 30
 

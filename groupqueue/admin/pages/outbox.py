@@ -8,7 +8,6 @@ from dataclasses import replace
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from groupqueue.actions.outbox_rows import explain_rows, read_contents
 from groupqueue.admin import formatting, payload_display
 from groupqueue.admin.components import (
     Block,
@@ -30,7 +29,8 @@ from groupqueue.core.codec import Content
 from groupqueue.core.display_names import TASK_TOPICS
 from groupqueue.core.text_formatting import printable
 from groupqueue.outbox.backlog import get_outbox_databases
-from groupqueue.outbox.listing import STATES, OutboxRow, OutboxUnavailable, list_rows
+from groupqueue.outbox.row_inspector import STATES, OutboxRow, OutboxUnavailable, list_rows
+from groupqueue.reports.outbox_rows import explain_rows, read_contents
 
 PAGE_SIZE = 25
 

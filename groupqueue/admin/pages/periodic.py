@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from django.utils.translation import gettext as _
 
-from groupqueue.actions.glossary import SKIPPED_TICKS
-from groupqueue.actions.last_runs import RunState, read_last_runs
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Button, Column, Notice, Row, Table, numeric
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.periodic_schedules import ScheduleStatus
 from groupqueue.periodic import upcoming
+from groupqueue.reports.glossary import SKIPPED_TICKS
+from groupqueue.reports.last_runs import RunState, read_last_runs
 
 
 def get_blocks(context: PageContext) -> list[Block]:

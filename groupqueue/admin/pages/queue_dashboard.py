@@ -8,9 +8,6 @@ from django.utils.translation import gettext as _
 from django.utils.translation import pgettext
 
 from groupqueue import conf
-from groupqueue.actions.glossary import COUNTERS
-from groupqueue.actions.memory import read_memory
-from groupqueue.actions.problems import find_problems
 from groupqueue.admin import formatting
 from groupqueue.admin.backlog_tables import shards_table, tiers_table
 from groupqueue.admin.components import Block, Button, Columns, DefinitionList
@@ -27,6 +24,9 @@ from groupqueue.core.inspection.trends import Trend
 from groupqueue.core.server_memory import Memory
 from groupqueue.core.text_formatting import printable
 from groupqueue.outbox.backlog import Backlog, get_backlog
+from groupqueue.reports.glossary import COUNTERS
+from groupqueue.reports.memory import read_memory
+from groupqueue.reports.problems import find_problems
 
 RECENT_MINUTES = 2
 

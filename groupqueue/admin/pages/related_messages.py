@@ -6,8 +6,6 @@ from collections.abc import Iterator, Sequence
 
 from django.utils.translation import gettext as _
 
-from groupqueue.actions.glossary import OUTCOMES, STATUSES
-from groupqueue.actions.inactive_messages import RelatedMessages
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Column, Notice, Row, Table, numeric
 from groupqueue.admin.formatting import Cell
@@ -18,7 +16,9 @@ from groupqueue.admin.payload_display import bare_call_cell, call_cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.codec import Content
 from groupqueue.core.message_history import History, HistoryEntry
-from groupqueue.outbox.listing import OutboxRow, OutboxUnavailable
+from groupqueue.outbox.row_inspector import OutboxRow, OutboxUnavailable
+from groupqueue.reports.glossary import OUTCOMES, STATUSES
+from groupqueue.reports.inactive_messages import RelatedMessages
 
 
 def related_tables(related: RelatedMessages, context: PageContext) -> Iterator[Table]:

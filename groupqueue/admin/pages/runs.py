@@ -11,8 +11,6 @@ from django.utils import timezone
 from django.utils.translation import gettext as _
 
 from groupqueue import conf
-from groupqueue.actions import glossary
-from groupqueue.actions.runs import Run, RunPage, describe_coverage, describe_no_runs, find_runs
 from groupqueue.admin import formatting
 from groupqueue.admin.components import (
     Block,
@@ -36,6 +34,8 @@ from groupqueue.core.inspection.history_scan import HistoryFilter
 from groupqueue.core.message_history import HistoryEntry
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import InvalidArgument
+from groupqueue.reports import glossary
+from groupqueue.reports.runs import Run, RunPage, describe_coverage, describe_no_runs, find_runs
 
 PAGE_SIZE = 50
 TOPIC_PAGE_SIZE = 20

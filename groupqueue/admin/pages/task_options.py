@@ -8,7 +8,6 @@ from urllib.parse import quote
 
 from django.utils.translation import gettext as _
 
-from groupqueue.actions.topic_details import TopicDetails
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Column, DefinitionList, Notice, Row, Table, numeric
 from groupqueue.admin.formatting import Cell
@@ -19,6 +18,7 @@ from groupqueue.core.generated_groups import CONCURRENCY_PREFIX
 from groupqueue.core.inspection.snapshot import GroupView, read_groups
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.periodic import get_schedules
+from groupqueue.reports.topic_details import TopicDetails
 
 
 def read_limits(details: TopicDetails, context: PageContext) -> list[GroupView]:

@@ -9,14 +9,6 @@ from urllib.parse import quote
 from django.utils.formats import number_format
 from django.utils.translation import gettext as _
 
-from groupqueue.actions.topic_details import (
-    PERIODS,
-    TopicDetails,
-    describe_topic,
-    describe_unfinished,
-    read_topic,
-)
-from groupqueue.actions.topics import describe_older_workers
 from groupqueue.admin import formatting
 from groupqueue.admin.components import (
     Block,
@@ -42,8 +34,16 @@ from groupqueue.admin.pages.task_options import limit_notices, option_blocks, re
 from groupqueue.admin.pages.workers import call_blocks
 from groupqueue.admin.payload_display import call_cell
 from groupqueue.admin.request_state import PageContext
-from groupqueue.core.operations.error_summary import MAX_GROUPS_FOR_PAGES
-from groupqueue.core.operations.halted_group_search import HaltFilter
+from groupqueue.core.inspection.error_summary import MAX_GROUPS_FOR_PAGES
+from groupqueue.core.inspection.halted_group_finder import HaltFilter
+from groupqueue.reports.problems.wording import describe_older_workers
+from groupqueue.reports.topic_details import (
+    PERIODS,
+    TopicDetails,
+    describe_topic,
+    describe_unfinished,
+    read_topic,
+)
 
 MAX_CALLS = 5
 MAX_DEAD_LETTERS = 5

@@ -191,8 +191,8 @@ class RelayElection(NamedTuple):
     """The ids of relayed messages. An id can be removed once its outbox row has been deleted."""
     is_durable: bool = False
     """Whether the shard has the ids of kept rows. Only the relay is told."""
-    role_ms: int = 0
-    """The time until another worker's role expires."""
+    lease_ms: int = 0
+    """The time until another worker's lease expires."""
     fingerprint: bytes = b""
     """Changes with a durable shard's tokens and controls. Empty if the relay may have work."""
 
@@ -213,10 +213,10 @@ def relay(
     """
 
     def decode(reply: Reply) -> RelayElection:
-        now_ms, is_elected, ids, is_durable, role_ms, fingerprint = reply
+        now_ms, is_elected, ids, is_durable, lease_ms, fingerprint = reply
         remembered = [message_id.decode() for message_id in ids]
         return RelayElection(
-            now_ms, bool(is_elected), remembered, bool(is_durable), role_ms, fingerprint
+            now_ms, bool(is_elected), remembered, bool(is_durable), lease_ms, fingerprint
         )
 
     arguments = (database, worker, " ".join(deleted), int(resign))

@@ -8,7 +8,7 @@ from typing import Literal, get_args
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
-from groupqueue.core.inspection.inactive_message_search import read_outcomes
+from groupqueue.core.inspection.inactive_message_finder import read_outcomes
 from groupqueue.core.inspection.message_existence import find_stored
 from groupqueue.core.inspection.snapshot import decode_text
 from groupqueue.core.messages import split_element

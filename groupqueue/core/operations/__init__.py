@@ -1,1 +1,1 @@
-"""Operator actions that span several calls or shards."""
+"""Flows that change a queue in several calls or on several shards."""

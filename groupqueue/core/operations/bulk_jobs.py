@@ -13,11 +13,11 @@ from groupqueue.common.compat import accept_old_names, with_old_keys
 from groupqueue.core import calls
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.inspection.dead_letter_ids import format_cutoff
+from groupqueue.core.inspection.dead_letter_reader import newest_entries, validate_filter
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
+from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.inspection.snapshot import decode_int, decode_text
 from groupqueue.core.messages import from_epoch_ms
-from groupqueue.core.operations.dead_letter_reader import newest_entries, validate_filter
-from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.core.shard_router import Shards
 from groupqueue.core.validators import validate_choice
 from groupqueue.exceptions import GroupQueueError, InvalidArgument

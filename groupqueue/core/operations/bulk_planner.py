@@ -13,16 +13,16 @@ from typing import Any, NamedTuple
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, ScriptCall
 from groupqueue.core.calls.tasks import Cancellation
+from groupqueue.core.inspection.dead_letter_reader import DeadLetterRef
+from groupqueue.core.inspection.error_summary import find_retrying
 from groupqueue.core.inspection.explanations import Explanation, decode_explanation
+from groupqueue.core.inspection.halted_group_finder import find_held, get_stored_name
 from groupqueue.core.inspection.snapshot import (
     GroupView,
     read_groups,
 )
 from groupqueue.core.operations import cancellation
 from groupqueue.core.operations.bulk_jobs import BulkJob
-from groupqueue.core.operations.dead_letter_reader import DeadLetterRef
-from groupqueue.core.operations.error_summary import find_retrying
-from groupqueue.core.operations.halted_group_search import find_held, get_stored_name
 from groupqueue.core.shard_router import ShardOperation
 
 # Stored in Redis and compared to recognize an interrupted redrive, so it must not change.

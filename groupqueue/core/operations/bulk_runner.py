@@ -17,6 +17,9 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
 from groupqueue.core.inspection.dead_letter_ids import entry_sort_key, parse_cutoff
+from groupqueue.core.inspection.dead_letter_reader import DeadLetterReader
+from groupqueue.core.inspection.error_summary import find_retrying
+from groupqueue.core.inspection.halted_group_finder import HaltFilter, find_halted
 from groupqueue.core.inspection.message_status import (
     MessageStatus,
     read_queued_statuses,
@@ -35,9 +38,6 @@ from groupqueue.core.operations.bulk_planner import (
     plan_retries,
 )
 from groupqueue.core.operations.cancellation import GetResultMs, find_messages
-from groupqueue.core.operations.dead_letter_reader import DeadLetterReader
-from groupqueue.core.operations.error_summary import find_retrying
-from groupqueue.core.operations.halted_group_search import HaltFilter, find_halted
 from groupqueue.core.shard_router import Shards
 from groupqueue.exceptions import GroupQueueError, ServerOutOfMemory, ServerUnavailable, WrongShards
 

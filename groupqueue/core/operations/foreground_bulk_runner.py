@@ -8,6 +8,11 @@ from dataclasses import replace
 from groupqueue.core.calls import Flow
 from groupqueue.core.calls.dead_letters import letters
 from groupqueue.core.codec import Codec
+from groupqueue.core.inspection.dead_letter_reader import (
+    DeadLetterReader,
+    newest_entries,
+    validate_filter,
+)
 from groupqueue.core.inspection.dead_letters import (
     DeadLetterFilter,
     dead_letters_decoder,
@@ -21,11 +26,6 @@ from groupqueue.core.operations.bulk_planner import (
     find_paused_groups,
     plan_dead_letters,
     plan_resume,
-)
-from groupqueue.core.operations.dead_letter_reader import (
-    DeadLetterReader,
-    newest_entries,
-    validate_filter,
 )
 from groupqueue.core.shard_router import Shards
 from groupqueue.exceptions import ServerUnavailable

@@ -1,4 +1,4 @@
--- scan_messages: read the messages of one source, one page per call; see payloads/search.py.
+-- scan_messages: read the messages of one source, one page per call; see reports/payload_finder.py.
 -- FLAGS no-writes
 -- KEYS[1] prefix     routing key of the shard
 -- ARGV[1] source     halted | dead | queued | scheduled

@@ -5,10 +5,10 @@
 -- ARGV[2] worker    string  id of the candidate worker
 -- ARGV[3] deleted   string  up to 500 space-separated ids of messages whose rows were deleted
 -- ARGV[4] resign    0 | 1   1 gives up leadership if this worker has it
--- Reply {now_ms, is_leader (0 or 1), {id, …}, is_durable (0 or 1), role_ms, fingerprint}
+-- Reply {now_ms, is_leader (0 or 1), {id, …}, is_durable (0 or 1), lease_ms, fingerprint}
 --   The ids are up to 500 messages stored over a minute ago whose rows are not known to be deleted.
 --   is_durable   1 if the worker is the leader and the shard records changes for the database
---   role_ms      the time until another worker's role expires, or 0
+--   lease_ms      the time until another worker's lease expires, or 0
 --   fingerprint  for the leader, a text that changes with the shard's tokens and controls, or "" if it may have work
 -- Invariants: one worker leads for three seconds at a time. A second leader would only duplicate work.
 --@include init_shard
@@ -31,11 +31,11 @@ local deleted = ARGV[3]
 local should_resign = ARGV[4] == "1"
 local shard = init_shard(KEYS[1])
 
-local function not_leader_reply(role_ms)
+local function not_leader_reply(lease_ms)
   local is_leader = 0
   local stale_ids = {}
   local is_durable = 0
-  return { shard.now_ms, is_leader, stale_ids, is_durable, role_ms, NO_FINGERPRINT }
+  return { shard.now_ms, is_leader, stale_ids, is_durable, lease_ms, NO_FINGERPRINT }
 end
 
 -- Return a hash's fields and values as one text, or nil if it is damaged or too large to read at once.
@@ -87,8 +87,8 @@ local relayed_count = read("ZCARD", relayed)
 local leader = read("GET", leader_key)
 if leader and leader ~= worker then
   -- The key's TTL can exceed a whole term if the clock has jumped back.
-  local role_ms = math.min(redis.call("PTTL", leader_key), tonumber(LEADER_TTL_MS))
-  return not_leader_reply(role_ms)
+  local lease_ms = math.min(redis.call("PTTL", leader_key), tonumber(LEADER_TTL_MS))
+  return not_leader_reply(lease_ms)
 end
 if should_resign then
   redis.call("DEL", leader_key)
@@ -106,5 +106,5 @@ if relayed_count > 0 then
 end
 local is_durable = has_database(shard, database)
 local is_leader = 1
-local role_ms = 0
-return { shard.now_ms, is_leader, stale_ids, is_durable and 1 or 0, role_ms, get_fingerprint(is_durable) }
+local lease_ms = 0
+return { shard.now_ms, is_leader, stale_ids, is_durable and 1 or 0, lease_ms, get_fingerprint(is_durable) }

@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 
 from groupqueue.actions.base import ActionResult
-from groupqueue.actions.message_details import MessageDetails, find_message
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.management.output import identifier
 from groupqueue.management.tables import MAX_LOOKUP_CALLS
 from groupqueue.queues import Queue
+from groupqueue.reports.message_details import MessageDetails, find_message
 
 ARGUMENTS_REMAIN = (
     "A task's arguments can stay in its result, until that expires or drop-results deletes it."

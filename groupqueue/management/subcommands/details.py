@@ -7,14 +7,6 @@ from typing import Any
 
 from django.core.management.base import CommandParser
 
-from groupqueue.actions.message_details import (
-    MessageDetails,
-    describe_message,
-    find_message,
-    get_visible_result,
-)
-from groupqueue.actions.runs import RunPage, describe_no_runs, find_runs
-from groupqueue.actions.topic_details import PERIODS, TopicDetails, describe_topic, read_topic
 from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.core import json_output
 from groupqueue.core.inspection.history_scan import HistoryFilter
@@ -23,11 +15,19 @@ from groupqueue.core.tracebacks import trim_traceback
 from groupqueue.management import arguments, output
 from groupqueue.management.base import EXIT_NOT_DONE, Options, Output, Subcommand, allow_partial
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier, message_cells
-from groupqueue.management.subcommands.search import format_errors
+from groupqueue.management.subcommands.find_and_errors import format_errors
 from groupqueue.management.subcommands.workers import MAX_GROUPS_SHOWN, format_groups
 from groupqueue.management.tables import MAX_LOOKUP_CALLS, format_history
-from groupqueue.payloads.visibility import get_visible_data
 from groupqueue.queues import Queue
+from groupqueue.reports.message_details import (
+    MessageDetails,
+    describe_message,
+    find_message,
+    get_visible_result,
+)
+from groupqueue.reports.payload_visibility import get_visible_data
+from groupqueue.reports.runs import RunPage, describe_no_runs, find_runs
+from groupqueue.reports.topic_details import PERIODS, TopicDetails, describe_topic, read_topic
 
 MAX_CALLS = 10
 MAX_DEAD_LETTERS = 10

@@ -10,8 +10,6 @@ from django.core.management.base import CommandParser
 
 from groupqueue import conf
 from groupqueue.actions.base import ActionResult
-from groupqueue.actions.problems import Problem, Severity, find_problems
-from groupqueue.actions.problems.wording import expand_commands
 from groupqueue.core import json_output
 from groupqueue.core.inspection.partial_reads import describe_skipped
 from groupqueue.core.operations.integrity import Fault, IntegrityReport, Level
@@ -29,6 +27,8 @@ from groupqueue.management.base import (
 from groupqueue.outbox.backlog import get_backlog, get_outbox_databases
 from groupqueue.outbox.old_snapshots import find_old_snapshot
 from groupqueue.queues import Queue
+from groupqueue.reports.problems import Problem, Severity, find_problems
+from groupqueue.reports.problems.wording import expand_commands
 from groupqueue.transport.connections import shares_default_cache
 from groupqueue.transport.diagnostics import doctor
 from groupqueue.transport.diagnostics.preflight import CHECK_IDS, Finding

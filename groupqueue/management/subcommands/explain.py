@@ -7,8 +7,6 @@ import re
 from collections.abc import Iterator
 from dataclasses import replace
 
-from groupqueue.actions.inactive_messages import RelatedMessages, find_related
-from groupqueue.actions.message_details import find_message
 from groupqueue.common.manage_command import get_program, get_project_options
 from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.conf import get_config
@@ -16,7 +14,7 @@ from groupqueue.core import json_output
 from groupqueue.core.command_lines import format_command_line
 from groupqueue.core.display_names import TASK_TOPICS, abbreviate_ungrouped
 from groupqueue.core.inspection.explanations import Explanation
-from groupqueue.core.inspection.inactive_message_search import Query
+from groupqueue.core.inspection.inactive_message_finder import Query
 from groupqueue.core.inspection.stored_messages import MessagePage, StoredMessage
 from groupqueue.core.inspection.totals import read_totals
 from groupqueue.core.text_formatting import printable
@@ -27,6 +25,8 @@ from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
 from groupqueue.management.tables import MAX_LOOKUP_CALLS, NAME_COLUMN, format_related
 from groupqueue.queues import PartialQueue, Queue
 from groupqueue.queues.base import MAX_PAGE_SIZE
+from groupqueue.reports.inactive_messages import RelatedMessages, find_related
+from groupqueue.reports.message_details import find_message
 
 MAX_LISTED = 10
 MAX_ERROR_LENGTH = 500

@@ -8,7 +8,6 @@ from django.core.management.base import CommandError, CommandParser
 
 from groupqueue import conf
 from groupqueue.actions.bulk import record_export
-from groupqueue.actions.statistics import get_effective_rates
 from groupqueue.common.time_formats import format_time
 from groupqueue.core import json_output
 from groupqueue.core.inspection.dead_letters import DeadLetter
@@ -30,9 +29,9 @@ from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
 from groupqueue.management.subcommands.bulk_jobs import JOBS
 from groupqueue.management.subcommands.details import MESSAGE, TOPIC
 from groupqueue.management.subcommands.explain import EXPLAIN, report_empty_group
+from groupqueue.management.subcommands.find_and_errors import ERRORS, FIND
 from groupqueue.management.subcommands.outbox import OUTBOX
 from groupqueue.management.subcommands.runs import RUNS
-from groupqueue.management.subcommands.search import ERRORS, FIND
 from groupqueue.management.subcommands.stats import STATS, TOPICS, status_lines
 from groupqueue.management.subcommands.workers import WORKERS
 from groupqueue.management.tables import (
@@ -40,9 +39,10 @@ from groupqueue.management.tables import (
     format_history,
     group_table,
 )
-from groupqueue.payloads.export import export_dead_letters
 from groupqueue.queues import Queue
 from groupqueue.queues.base import MAX_PAGE_SIZE
+from groupqueue.reports.dead_letter_export import export_dead_letters
+from groupqueue.reports.statistics import get_effective_rates
 
 STATES = {"due": "waiting", "leased": "leased", "parked": "parked", "held": "held"}
 

@@ -20,7 +20,6 @@ from groupqueue.actions import (
     topics,
 )
 from groupqueue.actions.base import ActionContext, ActionResult
-from groupqueue.actions.topic_details import describe_unfinished
 from groupqueue.core.calls.common import MAX_LISTED_PER_CALL
 from groupqueue.core.inspection.dead_letter_ids import NO_ENTRY
 from groupqueue.core.inspection.topic_messages import read_unfinished
@@ -45,6 +44,7 @@ from groupqueue.management.subcommands.results import DROP_RESULTS
 from groupqueue.management.subcommands.runs import RUN_AGAIN
 from groupqueue.management.tables import MAX_LOOKUP_CALLS
 from groupqueue.queues import Queue
+from groupqueue.reports.topic_details import describe_unfinished
 
 _PURGED_GROUP_CONTINUES = "Messages that join the group later will run, unless it is paused."
 

@@ -10,7 +10,6 @@ from django.core.management.base import CommandError, CommandParser
 
 from groupqueue.actions import outbox
 from groupqueue.actions.base import ActionContext, ActionResult
-from groupqueue.actions.outbox_rows import explain_rows, read_contents
 from groupqueue.common.time_formats import format_time
 from groupqueue.core import json_output
 from groupqueue.management import arguments, output
@@ -29,9 +28,10 @@ from groupqueue.management.output import excerpt, identifier, pluralize
 from groupqueue.management.subcommands.consequences import GROUPS_CONTINUE, append_consequence
 from groupqueue.management.tables import NAME_COLUMN
 from groupqueue.outbox.backlog import Backlog, get_backlog, get_outbox_databases
-from groupqueue.outbox.listing import STATES, OutboxRow, list_rows
-from groupqueue.payloads.visibility import get_visible_data
+from groupqueue.outbox.row_inspector import STATES, OutboxRow, list_rows
 from groupqueue.queues import PartialQueue, Queue
+from groupqueue.reports.outbox_rows import explain_rows, read_contents
+from groupqueue.reports.payload_visibility import get_visible_data
 
 MAX_PROMPT_ROWS = 20
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 from django.core.management.base import CommandParser
 
 from groupqueue.actions import scheduled_messages
-from groupqueue.actions.glossary import SKIPPED_TICKS
-from groupqueue.actions.last_runs import read_last_runs
 from groupqueue.common.time_formats import format_time
 from groupqueue.core import json_output
 from groupqueue.core.command_lines import format_command_line
@@ -23,6 +21,8 @@ from groupqueue.management.base import (
 from groupqueue.management.output import EMPTY_VALUE, identifier
 from groupqueue.periodic import HALTED_HINT, upcoming
 from groupqueue.queues import Queue
+from groupqueue.reports.glossary import SKIPPED_TICKS
+from groupqueue.reports.last_runs import read_last_runs
 
 _COLUMNS = (
     "topic",

@@ -8,7 +8,6 @@ from django.core.management.base import CommandParser
 
 from groupqueue.actions import reruns
 from groupqueue.actions.base import ActionContext, ActionResult
-from groupqueue.actions.runs import Run, describe_coverage, describe_no_runs, find_runs
 from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.core import json_output
 from groupqueue.core.inspection.history_scan import OUTCOMES, HistoryFilter
@@ -22,8 +21,9 @@ from groupqueue.management.base import (
     allow_partial,
 )
 from groupqueue.management.tables import NAME_COLUMN
-from groupqueue.payloads.visibility import get_visible_data
 from groupqueue.queues import Queue
+from groupqueue.reports.payload_visibility import get_visible_data
+from groupqueue.reports.runs import Run, describe_coverage, describe_no_runs, find_runs
 
 _COLUMNS = ("finished", "message", "group", NAME_COLUMN, "outcome", "duration")
 

@@ -7,9 +7,6 @@ from typing import Any
 
 from django.core.management.base import CommandParser
 
-from groupqueue.actions.glossary import COUNTERS
-from groupqueue.actions.problems import wording
-from groupqueue.actions.statistics import serialize_stats
 from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.conf import get_config
 from groupqueue.core import json_output
@@ -23,6 +20,9 @@ from groupqueue.management.subcommands.workers import format_workers
 from groupqueue.management.tables import NAME_COLUMN
 from groupqueue.outbox.backlog import Backlog, get_backlog
 from groupqueue.queues import Queue
+from groupqueue.reports.glossary import COUNTERS
+from groupqueue.reports.problems import wording
+from groupqueue.reports.statistics import serialize_stats
 
 _TIER_COLUMNS = ("tier", "groups", "due", "leased", "parked", "held", "messages", "longest wait")
 

@@ -10,8 +10,8 @@ Asking about every row on every poll would be too slow, so each row is only chec
   a primary key.
 - If a shard lacks its token, the number is incremented, which makes all rows unchecked again.
 
-The database's *origin* says which database and Redis its rows belong to. Rows that came with a copy
-of another environment's database are *inherited*, and aren't restored; see origins.py.
+The database's *provenance* says which database and Redis its rows belong to. Rows that came with
+a copy of another environment's database are *inherited*, and aren't restored; see provenances.py.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Flow, ScriptCall
 from groupqueue.core.identifiers import new_id
 from groupqueue.outbox import queries
-from groupqueue.outbox.durable import checkpoints, origins, state
+from groupqueue.outbox.durable import checkpoints, provenances, state
 from groupqueue.outbox.durable.checkpoints import Checkpoint
 from groupqueue.outbox.durable.restoring import Restorer
 from groupqueue.outbox.durable.rows import MAX_KEY, NEVER_CHECKED, CheckCursor, KeptRows, Unchecked
@@ -71,12 +71,12 @@ class Checker:
         self._errors = ShardErrors()
         """The shards that have failed in this pass. The rest of the pass skips them."""
         self._failures = Failures(rows.config.name, rows.using, "check message", rows.check_access)
-        self._inherited: origins.Inherited | None = None
+        self._inherited: provenances.Inherited | None = None
         self._own_tokens: dict[int, str] = {}
         """The last checkpoint token that this relay has saved, by shard."""
         self._conflict_times: deque[float] = deque(maxlen=MIN_CONFLICTS)
-        self._refresh_origin_at = 0.0
-        self._watch = origins.Watch(rows)
+        self._refresh_provenance_at = 0.0
+        self._watch = provenances.Watch(rows)
         self._has_warned_of_dump = False
 
     def run_pass(self) -> Flow[None]:
@@ -87,23 +87,25 @@ class Checker:
         """
         rows = self._rows
         self._errors = ShardErrors()
-        # Read the checkpoint before the origin. Adopting inherited rows changes both, so a pass
-        # that has read the old origin also has the old checkpoint, and fails to save it.
+        # Read the checkpoint before the provenance. Adopting inherited rows changes both, so a pass
+        # that has read the old provenance also has the old checkpoint, and fails to save it.
         checkpoint = checkpoints.read(rows)
-        stored = state.read(rows.using, rows.config.name, [state.ORIGIN, state.RELAYED_AT])
-        origin = stored.get(state.ORIGIN)
-        if self._watch.is_loading(origin):  # The origin has vanished, as while a dump is loaded.
+        stored = state.read(rows.using, rows.config.name, [state.PROVENANCE, state.RELAYED_AT])
+        provenance = stored.get(state.PROVENANCE)
+        if self._watch.is_loading(
+            provenance
+        ):  # The provenance has vanished, as while a dump is loaded.
             self._warn_of_dump()
             return
         self._has_warned_of_dump = False
 
         self._checkpoint = checkpoint or checkpoints.create(rows)
-        self._inherited = yield from origins.establish(rows, origin)
+        self._inherited = yield from provenances.establish(rows, provenance)
         if self._inherited:
-            origins.report(rows, self._inherited)
+            provenances.report(rows, self._inherited)
         with contextlib.suppress(_Outdated):
             yield from self._verify_tokens()
-            self._refresh_origin(origin)
+            self._refresh_provenance(provenance)
             self._record_heartbeat(stored.get(state.RELAYED_AT, 0))
             yield from self._restore_broken_groups()
             yield from self._check_rows()
@@ -122,12 +124,12 @@ class Checker:
             extra={"action": "relay_failed", "queue": queue},
         )
 
-    def _refresh_origin(self, origin: state.Origin | None) -> None:
-        if self._errors:  # The origin may only name a Redis whose shards all have their tokens.
+    def _refresh_provenance(self, provenance: state.Provenance | None) -> None:
+        if self._errors:  # The provenance may only name a Redis whose shards all have their tokens.
             return
-        if time.monotonic() >= self._refresh_origin_at:
-            self._refresh_origin_at = time.monotonic() + REFRESH_SECONDS
-            origins.refresh(self._rows, origin)
+        if time.monotonic() >= self._refresh_provenance_at:
+            self._refresh_provenance_at = time.monotonic() + REFRESH_SECONDS
+            provenances.refresh(self._rows, provenance)
 
     def _record_heartbeat(self, last_heartbeat_ms: int) -> None:
         # The last heartbeat is in the future if another host's clock is ahead.

@@ -32,7 +32,7 @@ from groupqueue.core.identifiers import new_id
 from groupqueue.core.shard_layout import MAX_SHARDS, Layout
 from groupqueue.database.query_timeouts import query_timeout
 from groupqueue.outbox import queries
-from groupqueue.outbox.durable import origins, state
+from groupqueue.outbox.durable import provenances, state
 from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.durable.shard_errors import ShardErrors
 
@@ -100,7 +100,7 @@ class Mirror:
         self._rows = rows
         self._queue = rows.config.name
         self._shards = rows.config.shards
-        self._watch = origins.Watch(rows)
+        self._watch = provenances.Watch(rows)
         self._next_scan_at: dict[int, float] = {}
         """By shard, the monotonic time before which not to look for changes again."""
 
@@ -109,13 +109,13 @@ class Mirror:
         shard_count = self._shards.layout.in_use
         # Read one token too many. If it exists, the queue had more shards when it was mirrored.
         token_names = [_get_token_name(shard) for shard in range(shard_count + 1)]
-        stored = state.read(self._rows.using, self._queue, [state.ORIGIN, *token_names])
-        origin = stored.get(state.ORIGIN)
-        # The origin says which environment the database belongs to. It vanishes while a dump is
+        stored = state.read(self._rows.using, self._queue, [state.PROVENANCE, *token_names])
+        provenance = stored.get(state.PROVENANCE)
+        # The provenance says which environment the database belongs to. It vanishes while a dump is
         # being loaded, and the mirror may then be that of any environment.
-        if self._watch.is_loading(origin):
+        if self._watch.is_loading(provenance):
             return
-        inherited = yield from origins.establish(self._rows, origin)
+        inherited = yield from provenances.establish(self._rows, provenance)
         if inherited:  # The mirror has the controls of another environment.
             return
         if _get_token_name(shard_count) in stored:

@@ -20,7 +20,7 @@ from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.models import DatabaseName, KeptMessage
 
 MAX_SKIPPED_SECONDS = 30.0
-"""A full poll also refreshes the origin, and records that the queue has a relay."""
+"""A full poll also refreshes the provenance, and records that the queue has a relay."""
 
 
 class _Fingerprint(NamedTuple):
@@ -83,7 +83,7 @@ class IdleDetector:
             "check_number": checkpoints.select(rows, "number"),
             "tokens": checkpoints.select(rows, "tokens"),
             "name": (f"SELECT name FROM {DatabaseName._meta.db_table} WHERE id = 1", []),
-            "origin": state.select_names(using, queue, [state.ORIGIN], "value"),
+            "provenance": state.select_names(using, queue, [state.PROVENANCE], "value"),
         }
         for shard in range(shard_count):
             name = state.get_name(state.MIRROR_TOKEN, shard)

@@ -3,7 +3,7 @@
 A group is always sent from its first row, and the script skips the messages that the shard has.
 Small groups share a call. A large group takes several pages, under a `Marker`, so that a second
 loss can't leave a gap between them. *Inherited* rows, which came with a copy of another
-environment's database (see origins.py), are never sent. A group's *tail* is its last kept row.
+environment's database (see provenances.py), are never sent. A group's *tail* is its last kept row.
 
 A `Marker` numbers a sequence of calls, so that the shard notices if it has lost an earlier one.
 `Marker.verify()` then raises ServerUnavailable.
@@ -20,7 +20,7 @@ from groupqueue.core.calls import Flow, ScriptCall
 from groupqueue.core.calls.durable import MAX_KEPT_PER_CALL, Controls, Marker, Rest
 from groupqueue.exceptions import ServerOutOfMemory
 from groupqueue.outbox import queries
-from groupqueue.outbox.durable import controls, origins, state
+from groupqueue.outbox.durable import controls, provenances, state
 from groupqueue.outbox.durable.rows import GroupFailure, KeptRows, Listed
 from groupqueue.outbox.failures import Failures
 from groupqueue.transport.flows import perform_flow
@@ -69,7 +69,7 @@ class Restorer:
         """
         names = list(groups)
         skipped: set[str] = set()
-        yield from self._establish_origins()
+        yield from self._establish_provenances()
 
         def restore_shard(prefix: str, indexes: list[int]) -> Flow[Sequence[None]]:
             shard_groups = [names[index] for index in indexes]
@@ -105,16 +105,16 @@ class Restorer:
             fields = {"action": "messages_replayed", "queue": queue, "messages": count}
             log.warning("Restored lost messages in queue %r: %d", queue, count, extra=fields)
 
-    def _establish_origins(self) -> Flow[None]:
+    def _establish_provenances(self) -> Flow[None]:
         """Find out which rows, and whether the controls, came from another environment."""
         rows = self._rows
-        inherited = yield from origins.establish(rows, origins.read(rows))
+        inherited = yield from provenances.establish(rows, provenances.read(rows))
         self._last_inherited = inherited.kept if inherited else 0
         mirror = controls.get_mirror_rows(rows)
         if mirror.using == rows.using:
             mirror_inherited = inherited
         else:
-            mirror_inherited = yield from origins.establish(mirror, origins.read(mirror))
+            mirror_inherited = yield from provenances.establish(mirror, provenances.read(mirror))
         self._mirror = None if mirror_inherited else mirror
 
     def _restore_despite_failures(

@@ -28,7 +28,7 @@ TOPIC_PAUSES = b"N"
 QUEUE_RATE = b"Q"
 MIRROR_TOKEN = b"T"
 # These are complete names.
-ORIGIN = b"O"
+PROVENANCE = b"O"
 RELAYED_AT = b"H"  # The time of a relay's last heartbeat, in epoch milliseconds.
 CONFLICT_AT = b"C"  # When relays were last found to use different Redis servers.
 
@@ -40,15 +40,15 @@ CONTROLS = (*GROUP_KINDS, STOP, TOPIC_PAUSES, QUEUE_RATE)
 _INDEX = "gq_state_name"
 
 
-class Origin(TypedDict):
-    """The value of ORIGIN; see origins.py. It stays a dict, because `replace` compares its JSON."""
+class Provenance(TypedDict):
+    """The value of PROVENANCE; see provenances.py. A dict, because `replace` compares its JSON."""
 
     redis: str
     """A digest of the configured Redis and key prefix."""
     database: str
     """A digest of what the database server says about itself."""
     inherited: NotRequired[list[int]]
-    """The fields of `origins.Inherited`, if the database has been found to be a copy."""
+    """The fields of `provenances.Inherited`, if the database has been found to be a copy."""
 
 
 def get_name(kind: bytes, subject: str | int) -> bytes:

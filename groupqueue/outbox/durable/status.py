@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox import queries
-from groupqueue.outbox.durable import checkpoints, origins, state
+from groupqueue.outbox.durable import checkpoints, provenances, state
 from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.models import KeptMessage
 from groupqueue.transport.connections import new_transport
@@ -31,11 +31,11 @@ class KeptStatus(NamedTuple):
 
 
 def get_status(queue: str, using: str) -> KeptStatus:
-    """Read the status without writing anything. Redis is only asked if the origin has changed."""
+    """Read the status without writing. Redis is only asked if the provenance has changed."""
     rows = KeptRows(queue, using)
     now_ms = queries.now_ms()
-    stored = state.read(using, queue, [state.ORIGIN, state.RELAYED_AT, state.CONFLICT_AT])
-    is_inherited = _has_inherited_rows(rows, stored.get(state.ORIGIN))
+    stored = state.read(using, queue, [state.PROVENANCE, state.RELAYED_AT, state.CONFLICT_AT])
+    is_inherited = _has_inherited_rows(rows, stored.get(state.PROVENANCE))
     if state.RELAYED_AT in stored:
         has_relay = now_ms - stored[state.RELAYED_AT] < RECENT_MS
     else:  # The relays of older releases only leave a checkpoint.
@@ -50,17 +50,17 @@ def get_status(queue: str, using: str) -> KeptStatus:
     )
 
 
-def _has_inherited_rows(rows: KeptRows, origin: state.Origin | None) -> bool:
+def _has_inherited_rows(rows: KeptRows, provenance: state.Provenance | None) -> bool:
     """Return whether rows are marked as inherited, or will be as soon as a sender or relay runs."""
-    if origins.get_inherited(origin):
+    if provenances.get_inherited(provenance):
         return True
-    # The origin names the Redis that the rows belong to. Only a database that is used with another
-    # Redis can count as a copy.
-    if not origin or not origins.has_other_redis(rows, origin):
+    # The provenance names the Redis that the rows belong to. Only a database that is used with
+    # another Redis can count as a copy.
+    if not provenance or not provenances.has_other_redis(rows, provenance):
         return False
     try:
         with contextlib.closing(new_transport(rows.config.name, fail_fast=True)) as transport:
-            is_copy = perform_flow(origins.is_new_copy(rows, origin), transport.perform)
-            return is_copy and origins.has_rows(rows)
+            is_copy = perform_flow(provenances.is_new_copy(rows, provenance), transport.perform)
+            return is_copy and provenances.has_rows(rows)
     except GroupQueueError:  # Only Redis could confirm that the database is a copy.
         return False

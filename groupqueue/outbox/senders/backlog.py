@@ -40,7 +40,7 @@ class Progress:
         self.last_inherited = 0
         """Rows up to this key came with a copy of another database, and must not be sent.
 
-        This is only set without DURABLE; see durable/origins.py.
+        This is only set without DURABLE; see durable/provenances.py.
         """
         self.cursor: str | None = None
         """During a pass over the groups, the last group key that was tried. Otherwise None."""

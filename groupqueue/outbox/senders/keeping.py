@@ -20,7 +20,7 @@ from groupqueue.core.calls.publish import BROKEN, NOT_STORED, OUTDATED, RelayRes
 from groupqueue.core.generated_groups import CONCURRENCY_PREFIX
 from groupqueue.core.messages import Envelope
 from groupqueue.outbox import commit_times, queries
-from groupqueue.outbox.durable import origins
+from groupqueue.outbox.durable import provenances
 from groupqueue.outbox.durable.restoring import Restorer
 from groupqueue.outbox.durable.rows import Accepted, KeptRows
 from groupqueue.outbox.pending_rows import Listing, Tail
@@ -73,7 +73,7 @@ class KeepingDisposal(Disposal):
         self._predecessors = listing.predecessors
         # This stores which environment the rows belong to, if that is new. For a copied database,
         # its result has the last inherited primary key of the kept rows and of the pending rows.
-        flow = origins.establish(self._rows, listing.origin, own_ids)
+        flow = provenances.establish(self._rows, listing.provenance, own_ids)
         inherited = perform_flow(flow, self._transport.perform)
         if not inherited:
             return set()

@@ -12,7 +12,7 @@ from django.db import connections
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.outbox import own_connections, queries
 from groupqueue.outbox.backlog import get_outbox_databases
-from groupqueue.outbox.listing import translate_errors
+from groupqueue.outbox.row_inspector import translate_errors
 from groupqueue.outbox.senders.commit import CommitSender
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.deadlines import shared_waits

@@ -547,7 +547,7 @@ class Dispatcher:
             # No other shard can become due.
             and len(self.clients) == 1
             # A stop request can end the wait early.
-            and client.transport.breaks_off
+            and client.transport.is_wait_interruptible
         )
 
     def _listen(self, client: ShardClient, seconds: float) -> None:

@@ -31,7 +31,6 @@ from groupqueue.database.connection_reuse import closed_in_transaction
 from groupqueue.database.scope import check_scope
 from groupqueue.database.uncommitted_work import TransactionTracker
 from groupqueue.middleware import Call
-from groupqueue.worker.board import Board
 from groupqueue.worker.execution import stray_loops
 from groupqueue.worker.execution.database_sessions import SessionRecorder
 from groupqueue.worker.execution.forks import detach_transactions
@@ -40,6 +39,7 @@ from groupqueue.worker.execution.health_checks import (
     FastHealthCheck,
     install_health_check,
 )
+from groupqueue.worker.scoreboard import Scoreboard
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -57,13 +57,13 @@ def check_pooled_connections() -> None:
                 _close_pool(connections[alias])
 
 
-def watch_connections(board: Board) -> None:
+def watch_connections(scoreboard: Scoreboard) -> None:
     """Record this process's sessions, and watch for read-only errors and uncommitted writes."""
     _Usage.has_manual_commits = not all(
         settings["AUTOCOMMIT"] for settings in connections.settings.values()
     )
     fork_safety.after_fork(detach_transactions)
-    sessions = SessionRecorder(*board.sessions)
+    sessions = SessionRecorder(*scoreboard.sessions)
     connection_created.connect(partial(_install_wrappers, sessions), weak=False)
     for connection in connections.all(initialized_only=True):
         if connection.connection is not None:  # It was opened during Django setup.

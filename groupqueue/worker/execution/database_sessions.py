@@ -5,9 +5,9 @@ session: a proxy invents ids, and another server reuses them. So the id is recor
 the session's start time on PostgreSQL, or the client's port on MySQL. If the server doesn't see
 the same values as the driver, statements carry a comment instead.
 
-Each record is a `Session` as JSON, padded with spaces to `RECORD_BYTES`, in the process's board.
-`session_termination` reads the records. Here, `connection` is Django's connection, and `driver` is
-the database driver's.
+Each record is a `Session` as JSON, padded with spaces to `RECORD_BYTES`, in the process's
+scoreboard. `session_termination` reads the records. Here, `connection` is Django's connection, and
+`driver` is the database driver's.
 """
 
 from __future__ import annotations

@@ -14,13 +14,13 @@ from django.db.utils import load_backend
 
 from groupqueue.database.query_timeouts import interrupt, separate_connection
 from groupqueue.worker.background_threads import ThreadGroup
-from groupqueue.worker.board import Board
 from groupqueue.worker.execution.database_sessions import (
     ADDRESS_SETTINGS,
     Identity,
     Session,
     read_sessions,
 )
+from groupqueue.worker.scoreboard import Scoreboard
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -44,11 +44,11 @@ class _Database(NamedTuple):
 class SessionTerminator:
     """Ends a dead process's database sessions in background threads.
 
-    Create it once the process and its subprocesses are dead, and before the board is closed. That
-    doesn't block. Then call `wait()` in each thread that releases the process's groups.
+    Create it once the process and its subprocesses are dead, and before the scoreboard is closed.
+    That doesn't block. Then call `wait()` in each thread that releases the process's groups.
     """
 
-    def __init__(self, board: Board, worker_id: str) -> None:
+    def __init__(self, scoreboard: Scoreboard, worker_id: str) -> None:
         self._worker_id = worker_id
         self._deadline = time.monotonic() + TIMEOUT_SECONDS
         self._threads = ThreadGroup()
@@ -56,7 +56,7 @@ class SessionTerminator:
         """Never released, so that only the first caller of `wait` acquires it."""
         self._unconfirmed: dict[_Database, str] = {}
         """The databases whose sessions aren't known to have ended, each with the reason to log."""
-        for database, sessions in _read_sessions_by_database(board).items():
+        for database, sessions in _read_sessions_by_database(scoreboard).items():
             self._unconfirmed[database] = "the database did not respond"
             run = partial(self._run, database, sessions)
             if not self._threads.start(database, run, name="groupqueue-sql"):
@@ -102,9 +102,9 @@ class SessionTerminator:
             del self._unconfirmed[database]
 
 
-def _read_sessions_by_database(board: Board) -> dict[_Database, list[Session]]:
+def _read_sessions_by_database(scoreboard: Scoreboard) -> dict[_Database, list[Session]]:
     sessions: dict[_Database, list[Session]] = {}
-    for session in read_sessions(*board.sessions):
+    for session in read_sessions(*scoreboard.sessions):
         database = _Database(session.alias, session.address)
         sessions.setdefault(database, []).append(session)
     return sessions

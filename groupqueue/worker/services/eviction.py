@@ -3,8 +3,8 @@
 Results have no index. Each round therefore samples their ages, chooses a cutoff, and scans for the
 results that are older. All queues and shards on the server get the same cutoff.
 
-Only one worker evicts from a server at a time. It holds the *role*, a lock in Redis that expires
-unless the worker renews it.
+Only one worker evicts from a server at a time. It holds the *leader lease*, a lock in Redis that
+expires unless the worker renews it.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from groupqueue.transport.redis import RedisTransport
 
 T = TypeVar("T")
 
-ROLE_TTL_SECONDS = 10.0
-ROLE_RENEWAL_SECONDS = 2.0
+LEASE_TTL_SECONDS = 10.0
+LEASE_RENEWAL_SECONDS = 2.0
 SAMPLE_SIZE = 300
 # How far above its target a server may stay, as a share of maxmemory. Each round costs a scan.
 TOLERANCE = 0.05
@@ -48,7 +48,7 @@ PROVIDER_DELAY_SECONDS = 30.0
 
 
 class EvictionInterrupted(Exception):
-    """The worker is stopping, or another worker has the role of evicting."""
+    """The worker is stopping, or another worker has the lease for evicting."""
 
 
 class Shard(NamedTuple):
@@ -70,7 +70,7 @@ class Deleted:
 
 
 class ServerEviction:
-    """Evicts from the given shards, which share a server. The first shard stores the role."""
+    """Evicts from the given shards, which share a server. The first shard stores the lease."""
 
     def __init__(self, shards: Sequence[Shard], worker_id: str, stopped: threading.Event) -> None:
         self.deleted: defaultdict[str, Deleted] = defaultdict(Deleted)
@@ -85,7 +85,7 @@ class ServerEviction:
         self._worker_id = worker_id
         self._stopped = stopped
         self._renew_at = 0.0
-        """The monotonic time at which to renew the role."""
+        """The monotonic time at which to renew the lease."""
         self._critical_since = math.inf
         """The monotonic time at which memory became critical, or infinity if it isn't critical."""
         self._provider_round_at = -math.inf
@@ -117,14 +117,14 @@ class ServerEviction:
             self._trim_history_for_room()
         return False
 
-    def hold_role(self, seconds: float = ROLE_TTL_SECONDS) -> eviction.Election:
+    def hold_lease(self, seconds: float = LEASE_TTL_SECONDS) -> eviction.Election:
         """Keep other workers from evicting for a time, or raise EvictionInterrupted."""
         ttl_ms = max(1, round(seconds * 1000))
         call = eviction.elect_evictor(self._first.prefix, self._worker_id, ttl_ms)
         election = self._first.transport.perform(call)
         if not election.is_elected:
             raise EvictionInterrupted
-        self._renew_at = time.monotonic() + ROLE_RENEWAL_SECONDS
+        self._renew_at = time.monotonic() + LEASE_RENEWAL_SECONDS
         return election
 
     def _make_room_for_provider(self, now_ms: int) -> bool:
@@ -224,8 +224,8 @@ class ServerEviction:
                 self.deleted[shard.queue].metric_minutes += minutes
 
     def _measure(self) -> eviction.Election:
-        """Renew the role and read the memory use, from the client if the script can't."""
-        election = self.hold_role()
+        """Renew the lease and read the memory use, from the client if the script can't."""
+        election = self.hold_lease()
         memory = election.memory or read_server_memory(self._first.transport, self._first.prefix)
         return election._replace(memory=memory)
 
@@ -233,11 +233,11 @@ class ServerEviction:
         return self._measure().memory or Memory(used_bytes=0, limit_bytes=0)
 
     def _perform(self, transport: RedisTransport, call: ScriptCall[T]) -> T:
-        """Perform a call, first renewing the role if that is due."""
+        """Perform a call, first renewing the lease if that is due."""
         if self._stopped.is_set():
             raise EvictionInterrupted
         if time.monotonic() >= self._renew_at:
-            self.hold_role()
+            self.hold_lease()
         return transport.perform(call)
 
 

@@ -19,7 +19,7 @@ from groupqueue.transport.connections import get_server_name, get_transport
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.background_threads import ThreadGroup
 from groupqueue.worker.services.eviction import (
-    ROLE_TTL_SECONDS,
+    LEASE_TTL_SECONDS,
     Deleted,
     EvictionInterrupted,
     ServerEviction,
@@ -93,7 +93,7 @@ class Evictor:
         """Keep making room until the server has needed none for WATCH_SECONDS."""
         shards = self._find_shards(full_shard)
         eviction = ServerEviction(shards, self._worker_id, self._stopped)
-        eviction.hold_role()
+        eviction.hold_lease()
         deadline = time.monotonic() + WATCH_SECONDS
         interval_seconds = MIN_INTERVAL_SECONDS
         next_log_at = 0.0
@@ -119,13 +119,13 @@ class Evictor:
                 if not has_room:
                     scan_seconds = now - started_at
                     pause_seconds += min(scan_seconds * PAUSE_FACTOR, MAX_PAUSE_SECONDS)
-                    # Keep the role during the pause, or another worker would repeat the scan.
-                    eviction.hold_role(pause_seconds + ROLE_TTL_SECONDS)
+                    # Keep the lease during the pause, or another worker would repeat the scan.
+                    eviction.hold_lease(pause_seconds + LEASE_TTL_SECONDS)
                 if now >= deadline or self._stopped.wait(pause_seconds):
                     return
         finally:
             _log_deleted(eviction.deleted)
-            eviction.hold_role(seconds=0)  # Give up the role.
+            eviction.hold_lease(seconds=0)  # Give up the lease.
 
     def _find_shards(self, full_shard: Shard) -> list[Shard]:
         """Return the shards on the same server, even of queues that this worker doesn't serve."""

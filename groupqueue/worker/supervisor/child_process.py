@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from groupqueue.exceptions import HandlerTimeout
-from groupqueue.worker.board import Board, Entry
 from groupqueue.worker.options import WorkerOptions
+from groupqueue.worker.scoreboard import Entry, Scoreboard
 from groupqueue.worker.supervisor.original_command_line import EntryPoint
 from groupqueue.worker.supervisor.process_status import ProcessStatus
 from groupqueue.worker.supervisor.spawning import SpawnedProcess
@@ -41,7 +41,7 @@ class ChildProcess:
     process: subprocess.Popen[bytes] | None = None
     report_fd: int | None = None
     """The read end of the process's report pipe."""
-    board: Board | None = None
+    scoreboard: Scoreboard | None = None
 
     # These describe the latest process, even after it has exited. All times are monotonic.
     entry_point: EntryPoint | None = None
@@ -55,7 +55,7 @@ class ChildProcess:
     # Hang detection.
     checked_at: float = 0.0
     watched_since: float = 0.0
-    """The time since which the board has been checked without a pause."""
+    """The time since which the scoreboard has been checked without a pause."""
     hangs: Sequence[Hang] = ()
     """Empty unless the process was killed because of a timeout."""
 
@@ -88,7 +88,7 @@ class ChildProcess:
         """Track a new process, and forget the state of the previous process."""
         self.process = spawned.process
         self.report_fd = spawned.report_read_fd
-        self.board = spawned.board
+        self.scoreboard = spawned.scoreboard
         self.status = ProcessStatus()
         self.partial_line = b""
         self.hangs = ()

@@ -10,7 +10,7 @@ from traceback import FrameSummary
 
 from groupqueue.common.system import system
 from groupqueue.worker import blame, log_thread, timeouts, watchdog
-from groupqueue.worker.board import Activity, Board, Entry
+from groupqueue.worker.scoreboard import Activity, Entry, Scoreboard
 from groupqueue.worker.supervisor.child_process import ChildProcess, Hang
 
 CHECK_SECONDS = 0.5
@@ -26,10 +26,10 @@ _FRAME = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
 
 def kill_if_hung(child: ChildProcess) -> None:
     """Report a process's overdue calls and kill it, unless its watchdog is dealing with them."""
-    board = child.board
+    scoreboard = child.scoreboard
     process = child.process
     now = time.monotonic()
-    if board is None or process is None:
+    if scoreboard is None or process is None:
         return
     if child.hangs or process.poll() is not None:  # It has already been killed, or has exited.
         return
@@ -37,17 +37,17 @@ def kill_if_hung(child: ChildProcess) -> None:
     if now - child.watched_since <= watchdog.UNRESPONSIVE_SECONDS:
         return  # It is too early to tell whether the process is responsive.
 
-    active = [entry for entry in board.read_all() if entry.activity is not Activity.RAN]
-    is_silent = now - board.pulsed_at > watchdog.UNRESPONSIVE_SECONDS
+    active = [entry for entry in scoreboard.read_all() if entry.activity is not Activity.RAN]
+    is_silent = now - scoreboard.pulsed_at > watchdog.UNRESPONSIVE_SECONDS
     overdue_calls = _find_overdue_calls(active, child.watched_since, now, is_silent=is_silent)
     if not overdue_calls:
         return
-    # The board has no lock, so an entry may have been half written. Read the board again: one
-    # overdue call whose entries are unchanged is enough to justify the kill.
-    if not set(overdue_calls[0]).issubset(board.read_all()):
+    # The scoreboard has no lock, so an entry may have been half written. Read the scoreboard again:
+    # one overdue call whose entries are unchanged is enough to justify the kill.
+    if not set(overdue_calls[0]).issubset(scoreboard.read_all()):
         return
 
-    dump = _request_dump(process.pid, board)
+    dump = _request_dump(process.pid, scoreboard)
     process.kill()
     # An overdue call may be innocent: another active call may have held the GIL, and a process
     # that writes no dump was suspended.
@@ -104,7 +104,7 @@ def _report_call(
     return [Hang(entry, error, is_cause) for entry in entries]
 
 
-def _request_dump(pid: int, board: Board) -> str:
+def _request_dump(pid: int, scoreboard: Scoreboard) -> str:
     """Return the stacks of a process's threads, or "" if it doesn't write them in time."""
     if not system.request_stack_dump(pid):
         return ""
@@ -113,7 +113,7 @@ def _request_dump(pid: int, board: Board) -> str:
     while time.monotonic() < deadline:
         time.sleep(DUMP_POLL_SECONDS)
         previous = dump
-        dump = board.read_dump()
+        dump = scoreboard.read_dump()
         if dump and dump == previous:  # A dump has no end marker, but it has stopped growing.
             break
     return dump

@@ -29,10 +29,10 @@ from groupqueue.transport.connections import new_transport
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker import blame, timeouts
 from groupqueue.worker.background_threads import ThreadGroup
-from groupqueue.worker.board import Activity, Entry
 from groupqueue.worker.execution import session_termination
 from groupqueue.worker.interruptions import ForcedExit, Interruption, LeaseId, build_lease
 from groupqueue.worker.logs import MAX_LOGGED_INTERRUPTIONS, describe_shard
+from groupqueue.worker.scoreboard import Activity, Entry
 from groupqueue.worker.supervisor.child_process import ChildProcess
 
 log = logging.getLogger("groupqueue.worker")
@@ -49,7 +49,7 @@ class Reaper:
         self._threads = ThreadGroup()
 
     def reap(self, child: ChildProcess) -> None:
-        """Clean up after a dead process, using one thread per shard, and close its board."""
+        """Clean up after a dead process, using one thread per shard, and close its scoreboard."""
         process = _DeadProcess(child)
         worker_id = process.worker_id
         self._log_running(worker_id, process.crashed)
@@ -78,11 +78,11 @@ class Reaper:
 
         This doesn't block. Repeat it until it returns True, which means that all are stored.
         """
-        if child.board is None:
+        if child.scoreboard is None:
             return True
         recorded = child.status.recorded_endings.setdefault(ending, set())
         unrecorded: defaultdict[_Shard, list[Entry]] = defaultdict(list)
-        for entry in child.board.read_all():
+        for entry in child.scoreboard.read_all():
             if _get_lease_id(entry) not in recorded:
                 shard = _Shard(self._queues[entry.queue], entry.queue, entry.shard)
                 unrecorded[shard].append(entry)
@@ -150,10 +150,10 @@ class _DeadProcess:
         self.worker_id = child.status.worker_id
         self._options = child.options
         self._hangs = child.hangs
-        self._board = child.board
+        self._scoreboard = child.scoreboard
         self._tag = child.status.subprocess_tag
         self._has_work_ended = threading.Event()
-        self._entries = child.board.read_all() if child.board else []
+        self._entries = child.scoreboard.read_all() if child.scoreboard else []
 
         self._is_forced = child.status.forced_exit is not None
         """Whether the process ended itself, and reported which leases it was leaving behind."""
@@ -167,9 +167,9 @@ class _DeadProcess:
         """End the subprocesses, and then the SQL statements, since subprocesses may send more."""
         try:
             system.kill_tagged(self._tag)
-            if self._board:
-                terminator = session_termination.SessionTerminator(self._board, self.worker_id)
-                self._board.close()
+            if self._scoreboard:
+                terminator = session_termination.SessionTerminator(self._scoreboard, self.worker_id)
+                self._scoreboard.close()
                 terminator.wait()
         finally:
             self._has_work_ended.set()
@@ -330,10 +330,12 @@ def _get_lease_id(entry: Entry) -> LeaseId:
 
 
 def _determine_exit(child: ChildProcess, entries: Sequence[Entry]) -> ForcedExit | None:
-    """Return what a process left behind, from its report or else its board. None means unknown."""
+    """Return what a process left behind, from its report or its scoreboard. None if unknown."""
     if child.status.forced_exit is not None:
         return child.status.forced_exit
-    if child.board is None or not child.board.pulsed_at:  # The process never used the board.
+    if (
+        child.scoreboard is None or not child.scoreboard.pulsed_at
+    ):  # The process never used the scoreboard.
         return None
     return _infer_exit(entries, overdue=[hang.entry for hang in child.hangs])
 

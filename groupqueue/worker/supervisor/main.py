@@ -325,7 +325,7 @@ class Supervisor:
         startup = {
             "path": import_path(),
             "report_to": spawned.inherited_report,
-            "board": spawned.inherited_board,
+            "board": spawned.inherited_scoreboard,
             "program": asdict(child.entry_point) if child.entry_point else None,
             "schedules": child.options.schedules,
         }
@@ -412,13 +412,13 @@ class Supervisor:
         if _is_debugging(child):
             system.restore_terminal()
         if _may_have_left_leases(child.status, process.returncode):
-            self._reaper.reap(child)  # This closes the board.
-        elif child.board is not None:
-            child.board.close()
+            self._reaper.reap(child)  # This closes the scoreboard.
+        elif child.scoreboard is not None:
+            child.scoreboard.close()
         prometheus_multiprocess.clean_up_process(process.pid)
         child.process = None
         child.report_fd = None
-        child.board = None
+        child.scoreboard = None
 
         self._summary.processed += child.status.processed
         self._summary.failed += child.status.failed

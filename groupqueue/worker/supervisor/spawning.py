@@ -2,7 +2,7 @@
 
 Forking after Django starts would share sockets and locks. `multiprocessing`'s spawn method
 reimports the main module, and orphans children if the parent is killed. The supervisor instead
-starts subprocesses, and communicates through the board and two pipes, which close if it dies.
+starts subprocesses, and communicates through the scoreboard and two pipes, which close if it dies.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from groupqueue.common.system import system
 from groupqueue.worker import child
-from groupqueue.worker.board import NO_FILE, Board
+from groupqueue.worker.scoreboard import NO_FILE, Scoreboard
 from groupqueue.worker.supervisor.original_command_line import EntryPoint, get_startup_environment
 
 _SHORTAGE_ERRNOS = (errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
@@ -32,11 +32,11 @@ class SpawnedProcess(NamedTuple):
 
     process: subprocess.Popen[bytes]
     report_read_fd: int
-    board: Board
+    scoreboard: Scoreboard
     inherited_report: int
     """The number by which the new process knows the write end of the report pipe."""
-    inherited_board: int
-    """The number by which it knows the board's file, or `NO_FILE`."""
+    inherited_scoreboard: int
+    """The number by which it knows the scoreboard's file, or `NO_FILE`."""
 
 
 def spawn(entry_point: EntryPoint | None, on_exit: Callable[[], None]) -> SpawnedProcess:
@@ -47,8 +47,8 @@ def spawn(entry_point: EntryPoint | None, on_exit: Callable[[], None]) -> Spawne
         RuntimeError: If the system is out of threads.
     """
     with contextlib.ExitStack() as on_failure:
-        board = Board.create()
-        on_failure.callback(board.close)
+        scoreboard = Scoreboard.create()
+        on_failure.callback(scoreboard.close)
 
         read_fd, write_fd = os.pipe()
         on_failure.callback(os.close, read_fd)
@@ -56,10 +56,10 @@ def spawn(entry_point: EntryPoint | None, on_exit: Callable[[], None]) -> Spawne
 
         inherited_fds = {write_fd}
         inherited_report = system.export_file(write_fd)
-        inherited_board = NO_FILE
-        if board.fd != NO_FILE:
-            inherited_fds.add(board.fd)
-            inherited_board = system.export_file(board.fd)
+        inherited_scoreboard = NO_FILE
+        if scoreboard.fd != NO_FILE:
+            inherited_fds.add(scoreboard.fd)
+            inherited_scoreboard = system.export_file(scoreboard.fd)
         try:
             process = _run_child_script(entry_point, inherited_fds)
         finally:
@@ -73,7 +73,7 @@ def spawn(entry_point: EntryPoint | None, on_exit: Callable[[], None]) -> Spawne
 
         threading.Thread(target=wait_for_exit, daemon=True).start()
         on_failure.pop_all()
-    return SpawnedProcess(process, read_fd, board, inherited_report, inherited_board)
+    return SpawnedProcess(process, read_fd, scoreboard, inherited_report, inherited_scoreboard)
 
 
 def is_shortage(error: OSError | RuntimeError) -> bool:

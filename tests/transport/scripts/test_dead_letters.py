@@ -14,19 +14,19 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Flow, Settlement
 from groupqueue.core.codec import JSONCodec
 from groupqueue.core.identifiers import new_id
+from groupqueue.core.inspection.dead_letter_reader import (
+    DeadLetterReader,
+)
 from groupqueue.core.inspection.dead_letters import (
     ALL_DEAD_LETTERS,
     DeadLetterFilter,
     DeadLetterPage,
 )
 from groupqueue.core.inspection.explanations import decode_explanation
+from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease, from_epoch_ms
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobKind
-from groupqueue.core.operations.dead_letter_reader import (
-    DeadLetterReader,
-)
 from groupqueue.core.operations.foreground_bulk_runner import ForegroundRunner
-from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.exceptions import InvalidArgument, ServerRefused, StaleLease
 from tests.transport.group_states import check, create_group_in_state
 from tests.transport.shards import Shard

@@ -16,7 +16,6 @@ import pytest
 from django.db import Error, connections
 from django.db.utils import load_backend
 
-from groupqueue.worker.board import Board
 from groupqueue.worker.execution import database_connections, database_sessions, session_termination
 from groupqueue.worker.execution.database_sessions import (
     RECORD_BYTES,
@@ -25,6 +24,7 @@ from groupqueue.worker.execution.database_sessions import (
     read_sessions,
 )
 from groupqueue.worker.execution.session_termination import SessionTerminator
+from groupqueue.worker.scoreboard import Scoreboard
 from support.servers import free_port, wait_until
 from tests.outbox.test_query_deadlines import PGBOUNCER, SERVERS
 from tests.worker.harness import WorkerHarness
@@ -43,12 +43,12 @@ COUNT_BLOCKED = {
 
 
 class Project:
-    """A database with one row, and the board of a worker process that uses it."""
+    """A database with one row, and the scoreboard of a worker process that uses it."""
 
     def __init__(self, settings: dict[str, Any], stack: contextlib.ExitStack) -> None:
         self.settings = connections.configure_settings({"default": settings})["default"]
-        self.board = stack.enter_context(contextlib.closing(Board()))
-        self.recorder = SessionRecorder(*self.board.sessions)
+        self.scoreboard = stack.enter_context(contextlib.closing(Scoreboard()))
+        self.recorder = SessionRecorder(*self.scoreboard.sessions)
         self._stack = stack
         self._observer = self.connect(is_recorded=False)
         self._observer.cursor().execute("INSERT INTO notes VALUES (1)")
@@ -94,7 +94,7 @@ class Project:
                 thread.join()
 
     def end_sessions(self) -> None:
-        SessionTerminator(self.board, "worker-1").wait()
+        SessionTerminator(self.scoreboard, "worker-1").wait()
 
 
 @pytest.fixture
@@ -216,7 +216,7 @@ def test_only_the_first_connection_costs_a_query(
 
     project.connect()
 
-    assert len({session.identity for session in read_sessions(*project.board.sessions)}) == 2
+    assert len({session.identity for session in read_sessions(*project.scoreboard.sessions)}) == 2
 
 
 @on_servers
@@ -233,8 +233,8 @@ def test_comment_is_used_if_the_server_cannot_identify_the_session(
 
 
 @on_postgresql
-def test_comment_is_used_if_the_board_is_full(project: Project) -> None:
-    memory, offsets = project.board.sessions
+def test_comment_is_used_if_the_scoreboard_is_full(project: Project) -> None:
+    memory, offsets = project.scoreboard.sessions
     project.recorder = SessionRecorder(memory, offsets[:RECORD_BYTES])
 
     with project.block(project.connect(), project.connect()) as succeeded:
@@ -252,7 +252,7 @@ def test_forked_child_leaves_the_records_alone(
         patch.setattr(os, "getpid", lambda: 1)
         assert not project.recorder.record(connection, is_new=True)
 
-    assert not read_sessions(*project.board.sessions)
+    assert not read_sessions(*project.scoreboard.sessions)
 
 
 @on_postgresql
@@ -272,7 +272,7 @@ def test_record_of_a_deleted_connection_is_reused(project: Project) -> None:
         del connection
         wait_until(is_collected, "the query timeout's thread to drop the connection")
 
-    assert len(read_sessions(*project.board.sessions)) == 1
+    assert len(read_sessions(*project.scoreboard.sessions)) == 1
 
 
 @on_postgresql
@@ -293,7 +293,7 @@ def test_unconfirmed_end_is_logged_once(
         connection.settings_dict |= {"HOST": "127.0.0.1", "PORT": server.getsockname()[1]}
         project.recorder.record(connection, is_new=True)
 
-        terminator = SessionTerminator(project.board, "worker-1")
+        terminator = SessionTerminator(project.scoreboard, "worker-1")
         terminator.wait()
         terminator.wait()
 
@@ -325,8 +325,8 @@ def test_composed_statement_gets_the_comment(project: Project) -> None:
     ],
 )
 def test_comment_follows_the_first_keyword_and_hints(expected: str) -> None:
-    with contextlib.closing(Board()) as board:
-        recorder = SessionRecorder(*board.sessions)
+    with contextlib.closing(Scoreboard()) as scoreboard:
+        recorder = SessionRecorder(*scoreboard.sessions)
 
     def execute(sql: str, *_: object) -> str:
         return sql

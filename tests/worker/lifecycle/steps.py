@@ -127,8 +127,8 @@ def wait_for_prefetch(group: str) -> None:
 
 def wait_for_pulses(group: str) -> None:
     """Wait until the process has shown twice more that it is responsive."""
-    board, seen = watchdogs[0]._table.board, set()
-    wait_until(lambda: seen.add(board.pulsed_at) or len(seen) > 2, "two pulses")
+    scoreboard, seen = watchdogs[0]._table.scoreboard, set()
+    wait_until(lambda: seen.add(scoreboard.pulsed_at) or len(seen) > 2, "two pulses")
 
 
 def spawn(group: str) -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from groupqueue.core.calls import Settlement
+from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobView
-from groupqueue.core.operations.halted_group_search import HaltFilter
 from groupqueue.queues import get_queue
 from groupqueue.transport.connections import get_transport
 from tests.worker.harness import WorkerHarness

@@ -12,10 +12,10 @@ from unittest import mock
 
 import pytest
 
-from groupqueue.worker.board import Activity
 from groupqueue.worker.exit_codes import EXIT_TIMEOUT
 from groupqueue.worker.interruptions import FinishedTask, ForcedExit, Interruption, LeaseId
 from groupqueue.worker.options import WorkerOptions
+from groupqueue.worker.scoreboard import Activity
 from groupqueue.worker.supervisor import health, lease_reaper, main
 from groupqueue.worker.supervisor.child_process import ChildProcess
 from groupqueue.worker.supervisor.isolation import Isolation

@@ -12,15 +12,17 @@ from unittest import mock
 
 import pytest
 
-from groupqueue.worker.board import Board
 from groupqueue.worker.options import WorkerOptions
+from groupqueue.worker.scoreboard import Scoreboard
 from tests.platforms import requires_linux
 from tests.worker.harness import WorkerHarness
 
 
 @pytest.mark.long
 @requires_linux("real-time signals")
-@pytest.mark.parametrize("blocks", [0, 51_200], ids=["no room for a board", "small board"])
+@pytest.mark.parametrize(
+    "blocks", [0, 51_200], ids=["no room for a scoreboard", "small scoreboard"]
+)
 def test_worker_with_a_file_size_limit_survives_a_real_time_signal(
     harness: WorkerHarness, blocks: int
 ) -> None:
@@ -36,24 +38,24 @@ def test_worker_with_a_file_size_limit_survives_a_real_time_signal(
     worker.wait_for_logged(f"died (signal {signal.SIGRTMIN + 1})")
 
 
-def test_board_fits_the_file_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scoreboard_fits_the_file_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (50 << 20, -1))
 
-    with contextlib.closing(Board.create()) as board:
-        assert os.fstat(board.fd).st_size < 50 << 20
-        assert Board(board.fd).capacity == board.capacity > 40_000
+    with contextlib.closing(Scoreboard.create()) as scoreboard:
+        assert os.fstat(scoreboard.fd).st_size < 50 << 20
+        assert Scoreboard(scoreboard.fd).capacity == scoreboard.capacity > 40_000
 
 
-def test_board_needs_neither_memfd_create_nor_a_file(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scoreboard_needs_neither_memfd_create_nor_a_file(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "memfd_create", mock.Mock(side_effect=OSError), raising=False)
-    with contextlib.closing(Board.create()) as board:
-        assert board.fd >= 0
+    with contextlib.closing(Scoreboard.create()) as scoreboard:
+        assert scoreboard.fd >= 0
 
     with (
         mock.patch.object(os, "open", side_effect=OSError),
-        contextlib.closing(Board.create()) as board,
+        contextlib.closing(Scoreboard.create()) as scoreboard,
     ):
-        assert board.fd == -1
+        assert scoreboard.fd == -1
 
 
 def test_process_ignores_unknown_options() -> None:

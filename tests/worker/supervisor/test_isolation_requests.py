@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 import math
 
-from groupqueue.worker.board import Activity, Board
 from groupqueue.worker.options import WorkerOptions
+from groupqueue.worker.scoreboard import Activity, Scoreboard
 from groupqueue.worker.supervisor.child_process import ChildProcess
 from groupqueue.worker.supervisor.isolation import Isolation
 from groupqueue.worker.supervisor.lease_reaper import Reaper
@@ -20,10 +20,12 @@ def test_suspect_waits_however_long_another_has_been_running() -> None:
     isolation.step()
     [first] = started
 
-    with contextlib.closing(Board()) as board:
+    with contextlib.closing(Scoreboard()) as scoreboard:
         just_after_boot = 0.001
-        board.write_status(board.allocate(), just_after_boot, math.inf, 0, "scan", Activity.RUNNING)
-        first.board = board
+        scoreboard.write_status(
+            scoreboard.allocate(), just_after_boot, math.inf, 0, "scan", Activity.RUNNING
+        )
+        first.scoreboard = scoreboard
         isolation.requests = 1
         isolation.step()
     assert started == [first]

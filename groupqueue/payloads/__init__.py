@@ -1,1 +1,0 @@
-"""Redact, search, export and compare payloads, and read the typed arguments of tasks."""
