@@ -137,6 +137,7 @@ lint: $(LINT) ## Check formatting, style, types, import layers and templates
 		--cache-dir=.mypy_cache/windows $(addprefix groupqueue/common/system/,__init__.py windows.py)
 	$(VENV)/bin/lint-imports
 	$(RUN) scripts/check_import_cycles.py
+	$(RUN) scripts/check_test_imports.py
 	$(if $(TEMPLATES),$(RUN) -m djlint --lint --check $(TEMPLATES))
 
 format: $(LINT) ## Format the code and templates

@@ -24,6 +24,7 @@ SLOW_FIXTURES = {
     "sign_in",
 }
 SLOW_PACKAGES = (
+    "tests/actions/",
     "tests/admin/",
     "tests/benchmarks/",
     "tests/demo/",

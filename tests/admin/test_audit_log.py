@@ -9,7 +9,7 @@ from django.test import Client
 from groupqueue import publish
 from groupqueue.core import calls
 from tests.admin.conftest import admin_url, get_page
-from tests.admin.test_durable_actions import run_jobs
+from tests.admin.page_helpers import run_jobs
 from tests.management.conftest import QueueHelper, run_cli
 
 pytestmark = pytest.mark.django_db

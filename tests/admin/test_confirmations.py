@@ -7,11 +7,11 @@ import redis
 from django.test import Client
 
 from groupqueue.core.calls import Settlement
+from support.servers import wait_for_next_ms
 from tests.admin.conftest import admin_url, get_page
 from tests.admin.html_parser import Form
 from tests.management.conftest import QueueHelper, run_cli
-from tests.management.test_bulk_jobs import execute_job
-from tests.management.test_search import wait_for_next_ms
+from tests.management.job_runner import execute_job
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from groupqueue.admin.pages import dead_letters
 from groupqueue.exceptions import GroupQueueError
 from tests.admin.conftest import SignIn, admin_url, control_url, get_page
 from tests.admin.html_parser import Page
-from tests.admin.test_durable_actions import run_jobs
+from tests.admin.page_helpers import run_jobs
 from tests.management.conftest import run_cli
 from tests.management.sharded_queue import GROUPS, SHARDS, ShardedQueue
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -14,13 +13,11 @@ from django.test import Client
 
 from groupqueue import Delivery, Reject, get_queue, handler, publish, registry
 from groupqueue.actions import edit_payload
-from groupqueue.core import calls
-from groupqueue.core.codec import JSONCodec
-from groupqueue.core.operations.bulk_runner import run_job
 from groupqueue.testing import run_until_empty
 from tests.admin.conftest import SignIn, act_url, control_url
+from tests.admin.page_helpers import run_jobs
 from tests.durable.conftest import dead_payloads, payloads, relay, unavailable
-from tests.outbox.test_durations import unsent
+from tests.outbox.row_helpers import unsent
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -65,14 +62,6 @@ def post(
         return client.post(url, fields)
 
     return post
-
-
-def run_jobs() -> None:
-    """Run the jobs' steps, without waiting for their messages to be handled."""
-    queue = get_queue()
-    for job in queue.jobs():
-        flow = run_job(queue.shards, JSONCodec(), job.id, "worker", should_hand_over=lambda: True)
-        calls.run_flow(flow, queue.perform, time.sleep)
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from groupqueue.core.operations.audit_log import read_actions, record_action
 from groupqueue.transport.connections import get_transport
 from tests.admin.conftest import SignIn, admin_url, get_page
 from tests.admin.html_parser import Page
-from tests.admin.test_durable_actions import run_jobs
+from tests.admin.page_helpers import run_jobs
 from tests.management.conftest import QueueHelper, run_cli
 from tests.shards.conftest import Configure, configure, group_in_shard  # noqa: F401
 

@@ -22,8 +22,8 @@ from groupqueue.testing import run_until_empty
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.transport.shard_placement import FailedNodes
 from tests.admin.conftest import SignIn, admin_url, get_page
-from tests.admin.html_parser import Page
-from tests.admin.test_durable_actions import run_jobs
+from tests.admin.page_helpers import get_actions, get_links, run_jobs
+from tests.configuration import configure_queue
 from tests.management.conftest import QueueHelper, run_cli
 from tests.management.sharded_queue import GROUPS, ShardedQueue
 
@@ -48,14 +48,10 @@ def helper(default_client: redis.Redis, monkeypatch: pytest.MonkeyPatch) -> Queu
     return QueueHelper(default_client)
 
 
-def configure(settings: Any, **options: object) -> None:
-    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | options}
-
-
 @pytest.fixture
 def ids(helper: QueueHelper, settings: Any) -> dict[str, str]:
     """A message in each state. Its payload is "<state> payload", and its group "<state>/g"."""
-    configure(settings, HISTORY={"count": 100}, OUTBOX=True)
+    configure_queue(settings, HISTORY={"count": 100}, OUTBOX=True)
     ids = {}
 
     def add(state: str, **options: Any) -> None:
@@ -77,14 +73,6 @@ def ids(helper: QueueHelper, settings: Any) -> dict[str, str]:
     add("scheduled", delay=3600)
     add("outbox", on_commit=True)
     return ids
-
-
-def get_links(page: Page, name: str) -> list[str]:
-    return [href for _, tag in page.tags if f"/{name}/?" in (href := tag.get("href") or "")]
-
-
-def get_actions(page: Page) -> list[str]:
-    return [form.name() for form in page.forms if form.method == "post" and "queue" in form.fields]
 
 
 def test_every_state_is_shown_with_its_payload_and_actions(
@@ -216,7 +204,7 @@ def test_payload_is_redacted(helper: QueueHelper, sign_in: SignIn, settings: Any
     message_id = publish(
         "note", {"card": "4242-"}, group="g", headers={"a": "4242-"}, on_commit=False
     )
-    configure(settings, SHOW_PAYLOADS=lambda *_: "redacted")
+    configure_queue(settings, SHOW_PAYLOADS=lambda *_: "redacted")
     client = sign_in("view_groupqueue", "see_payloads")
 
     for text in (
@@ -245,16 +233,16 @@ def test_entry_of_another_message_is_ignored(
 def test_outbox_row_is_shown_while_redis_is_unavailable(
     helper: QueueHelper, admin_client: Client, settings: Any, tmp_path: Any
 ) -> None:
-    configure(settings, OUTBOX=True)
+    configure_queue(settings, OUTBOX=True)
     message_id = publish("note", "unsent", group="order")
-    configure(settings, CONNECTION=f"unix://{tmp_path}/missing.sock")
+    configure_queue(settings, CONNECTION=f"unix://{tmp_path}/missing.sock")
 
     assert "unsent" in get_page(admin_client, admin_url("message"), id=message_id).texts["payload"]
 
 
 @pytest.mark.django_db(transaction=True)
 def test_lost_message_is_shown_from_its_kept_row(helper: QueueHelper, settings: Any) -> None:
-    configure(settings, OUTBOX=True, DURABLE=True)
+    configure_queue(settings, OUTBOX=True, DURABLE=True)
     message_id = publish("note", "lost", group="order")
     run_cli("relay")
     helper.client.flushdb()
@@ -279,7 +267,7 @@ def test_history_leads_to_a_redriven_message_that_the_search_missed(
         yield from ()
         return message_finder.SearchResult((), (), scanned=0, is_complete=False)
 
-    configure(settings, HISTORY={"count": 100})
+    configure_queue(settings, HISTORY={"count": 100})
     helper.publish("earlier")
     run_until_empty()  # A worker starts the history.
     [message_id] = helper.publish("order")
@@ -329,7 +317,7 @@ def test_lookup_rejects_an_invalid_group() -> None:
 def test_lookup_without_a_row_fails_while_redis_is_unavailable(
     settings: Any, tmp_path: Any
 ) -> None:
-    configure(settings, CONNECTION=f"unix://{tmp_path}/missing.sock")
+    configure_queue(settings, CONNECTION=f"unix://{tmp_path}/missing.sock")
 
     with pytest.raises(ServerUnavailable):
         find_message(get_queue().partial(), new_id(), max_calls=1)

@@ -30,7 +30,8 @@ from groupqueue.exceptions import InvalidArgument
 from groupqueue.testing import run_until_empty
 from support.servers import wait_until
 from tests.admin.conftest import SignIn, act_url, admin_url, control_url, get_page
-from tests.admin.test_message_page import configure, get_actions, get_links
+from tests.admin.page_helpers import get_actions, get_links
+from tests.configuration import configure_queue
 from tests.management.conftest import QueueHelper, run_cli
 
 pytestmark = pytest.mark.django_db
@@ -177,7 +178,7 @@ def test_task_has_its_own_statistics(helper: QueueHelper) -> None:
 
 @pytest.mark.usefixtures("incident")
 def test_topic_names_link_to_the_page(admin_client: Client, settings: Any) -> None:
-    configure(settings, OUTBOX=True)
+    configure_queue(settings, OUTBOX=True)
     handler("other", every="1d")(lambda _: None)
     publish("other", "needle", group="later", delay=600, on_commit=False)
     message_id = publish("other", 1, group="unsent")
@@ -242,7 +243,7 @@ def run_retry_job(on_wait: Any) -> None:
 def test_retry_job_retries_only_the_topics_retrying_groups(
     helper: QueueHelper, manager: Client, settings: Any, shards: int
 ) -> None:
-    configure(settings, SHARDS=shards, BACKOFF=[3600, 3600])
+    configure_queue(settings, SHARDS=shards, BACKOFF=[3600, 3600])
     broken, handled = {"a", "b", "wide", "halted", "other"}, []
 
     def handle(delivery: Any) -> None:

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 import pytest
 from playwright.sync_api import expect
 
+from tests.browser.clipping import FIND_CLIPPED
 from tests.browser.conftest import SignIn
 from tests.browser.site import Site, open_site
-from tests.browser.test_layout import FIND_CLIPPED
 
 pytestmark = pytest.mark.browser
 

@@ -6,6 +6,7 @@ import pytest
 from playwright.sync_api import expect
 
 from groupqueue.admin.pages import PAGES
+from tests.browser.clipping import FIND_CLIPPED
 from tests.browser.conftest import SignIn
 
 pytestmark = pytest.mark.browser
@@ -36,13 +37,6 @@ CONTENT = {
     "run": ("#arguments", "#traceback-1", "#payload summary"),
     "long name": ("#details",),
 }
-FIND_CLIPPED = """() => [document.documentElement, ...document.querySelectorAll(
-    "#content-main :is(.scroll, section, a, button, summary, input, select, textarea)"
-)].filter(element => {
-    const box = element.getBoundingClientRect();
-    const overflows = !element.matches("input") && element.scrollWidth > element.clientWidth + 1;
-    return element.checkVisibility() && (overflows || box.left < 0 || box.right > innerWidth);
-}).slice(0, 3).map(element => `${element.tagName}#${element.id}: ${element.scrollWidth} px`)"""
 # The width of a duration depends on how long the site has been running.
 WIDEN_DURATIONS = r"""cells => cells.filter(cell => /^[\d.]+ (s|min|h|d)\b/.test(cell.textContent))
     .forEach(cell => cell.textContent = "58 min 58 s")"""

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import expect
 
+from tests.browser.clipping import FIND_CLIPPED
 from tests.browser.conftest import SignIn
 from tests.browser.site import Site, open_site
-from tests.browser.test_layout import FIND_CLIPPED
 
 pytestmark = pytest.mark.browser
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from playwright.sync_api import Page, expect
 
+from tests.browser.clipping import FIND_CLIPPED
 from tests.browser.conftest import SignIn
-from tests.browser.test_layout import FIND_CLIPPED
 
 pytestmark = pytest.mark.browser
 

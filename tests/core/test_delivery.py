@@ -6,11 +6,10 @@ import pytest
 
 from groupqueue.core.codec import Content
 from groupqueue.core.delivery import Delivery, build_message
-from groupqueue.core.messages import Lease, from_epoch_ms
+from groupqueue.core.messages import from_epoch_ms
+from tests.core.sample_messages import CONTENT, LEASE
 from tests.table_rows import row
 
-LEASE = Lease("group-1", 7001, "0" * 32, b"body", 3, 6, 2, 1796007991297, 1796007999000)
-CONTENT = Content("orders.paid", {"id": 17}, {"trace": "x"})
 MESSAGE = build_message(LEASE, CONTENT)
 
 

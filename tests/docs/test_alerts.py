@@ -10,7 +10,7 @@ import yaml
 
 from groupqueue.reports.problems import SEVERITIES
 from tests.markdown import DOCS
-from tests.test_monitoring import PROMTOOL
+from tests.monitoring.promtool import PROMTOOL
 
 RULES = DOCS / "deploy" / "alerts.yaml"
 UP, QUEUE_UP = 'up{job="groupqueue"}', 'groupqueue_up{queue="q"}'

@@ -34,12 +34,8 @@ from tests.durable.conftest import (
     relay,
     unavailable,
 )
+from tests.durable.sweeps import needs_sweep
 from tests.worker.traces import wait_until
-
-
-def needs_sweep() -> bool:
-    call = calls.durable.changes(get_queue().prefix, KeptRows("default", "default").database)
-    return get_queue().perform(call).needs_sweep
 
 
 @pytest.fixture

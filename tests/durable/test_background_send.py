@@ -1,12 +1,13 @@
 """Tests for BACKGROUND_SEND in one process. tests/web_servers runs real web servers."""
 
+# ruff: noqa: F811 - fixtures are imported
+
 from __future__ import annotations
 
 import contextlib
 import os
 import sys
 import threading
-from collections.abc import Iterator
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -50,13 +51,14 @@ from tests.durable.conftest import (
     record,
     relay,
 )
-from tests.durable.test_task_results import HANDLERS
-from tests.tasks.test_coalescing import plan
-
-
-@task(group="group")
-def ordered(number: int) -> int:
-    return number
+from tests.durable.manual_sender import (
+    Sender,
+    coalescing,
+    ordered,
+    sender,  # noqa: F401 - a fixture
+)
+from tests.durable.task_handlers import HANDLERS
+from tests.tasks.job_helpers import plan
 
 
 @task(concurrency=2)
@@ -64,61 +66,9 @@ def limited(number: int) -> int:
     return number
 
 
-@task(coalesce=True)
-def coalescing(number: int) -> int:
-    return number
-
-
 @task(expires_in="1h")
 def expiring(number: int) -> int:
     return number
-
-
-class Sender(background._BackgroundSender):
-    """A sender whose thread a test can hold back, and which ends with the test."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._may_send = threading.Event()
-        self._may_send.set()
-        self._is_stopping = False
-
-    @contextlib.contextmanager
-    def stuck(self) -> Iterator[None]:
-        self._may_send.clear()
-        try:
-            with mock.patch.object(background, "MAX_WAIT_SECONDS", 0):
-                yield
-        finally:
-            self._may_send.set()
-        background.flush()
-
-    def stop(self) -> None:
-        """End the thread, as if it had died."""
-        background.flush()
-        self._is_stopping = True
-        if self._thread:
-            self.add(background._Submission("default", "default", [], 0, None))  # Wakes it.
-            self._thread.join(DEADLINE_SECONDS)
-        self._is_stopping = False
-        self.submissions.clear()
-
-    def _wait_for_work(self) -> bool:
-        has_work = super()._wait_for_work()
-        self._may_send.wait()
-        return has_work and not self._is_stopping
-
-
-@pytest.fixture(autouse=True)
-def sender(database: None, configure: Configure, monkeypatch: Any) -> Iterator[Sender]:
-    """Make this process a web process with BACKGROUND_SEND."""
-    configure(BACKGROUND_SEND=True)
-    created = Sender()
-    monkeypatch.setattr(background, "_senders", {os.getpid(): created})
-    monkeypatch.setattr(background, "MAX_WAIT_SECONDS", DEADLINE_SECONDS)
-    monkeypatch.setattr(web_process, "_server_pid", os.getpid())
-    yield created
-    created.stop()
 
 
 def get_state(message_id: str, group: str = "group") -> str:

@@ -31,7 +31,7 @@ from tests.durable.conftest import (
     relay,
     unavailable,
 )
-from tests.durable.test_task_results import _task_handlers  # noqa: F401
+from tests.durable.task_handlers import _task_handlers  # noqa: F401 - a fixture
 from tests.management.conftest import run_cli
 from tests.shards.conftest import group_in_shard, reshard
 from tests.tasks import shop

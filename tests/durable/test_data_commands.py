@@ -16,8 +16,7 @@ from groupqueue.outbox import queries
 from groupqueue.outbox.models import DatabaseName, KeptCheckpoint, OutgoingMessage, QueueState
 from groupqueue.testing import run_until_empty
 from tests.durable.conftest import ALL_DATABASES, ON_POSTGRESQL, record, relay
-from tests.durable.test_migrations import list_indexes, migrate
-from tests.durable.test_query_costs import other_session, run
+from tests.durable.sql_helpers import list_indexes, migrate, other_session, run
 
 
 @ALL_DATABASES

@@ -33,8 +33,8 @@ from tests.durable.conftest import (
     record,
     relay,
 )
-from tests.durable.test_query_costs import other_session, run
-from tests.outbox.test_durations import unsent
+from tests.durable.sql_helpers import other_session, run
+from tests.outbox.row_helpers import unsent
 from tests.worker.traces import wait_until
 
 GROUPS = "abcde"

@@ -5,29 +5,15 @@ from __future__ import annotations
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from django.core.management import call_command
 from django.db import connection, connections
 
 from groupqueue import publish
 from groupqueue.outbox import indexes
-from groupqueue.outbox.models import OutgoingMessage
 from tests.durable.conftest import ALL_DATABASES, ALL_SERVERS, payloads
-from tests.durable.test_query_costs import other_session, run
+from tests.durable.sql_helpers import TABLE, list_indexes, migrate, other_session, run
 from tests.worker.traces import wait_until
 
 pytestmark = pytest.mark.long
-
-TABLE = OutgoingMessage._meta.db_table
-
-
-def migrate(*target: str, fake: bool = False) -> None:
-    call_command("migrate", "groupqueue_outbox", *target, fake=fake, verbosity=0)
-
-
-def list_indexes() -> set[str]:
-    with connection.cursor() as cursor:
-        names = connection.introspection.get_constraints(cursor, TABLE)
-    return {name for name in names if name.startswith("gq_")}
 
 
 @ALL_DATABASES

@@ -32,7 +32,7 @@ from tests.durable.conftest import (
     publish_range,
     relay,
 )
-from tests.outbox.test_durations import unsent
+from tests.outbox.row_helpers import unsent
 
 pytestmark = pytest.mark.quick
 

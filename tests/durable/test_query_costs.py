@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Callable
 
 import pytest
 from django.apps import apps
@@ -34,16 +33,11 @@ from tests.durable.conftest import (
     record,
     relay,
 )
-from tests.outbox.test_durations import unsent
+from tests.durable.sql_helpers import other_session, run
+from tests.outbox.row_helpers import unsent
 
 ROWS = 2000
 TABLES = [model._meta.db_table for model in apps.get_app_config("groupqueue_outbox").get_models()]
-
-
-def run(statement: str) -> list[Any]:
-    with connection.cursor() as cursor:
-        cursor.execute(statement)
-        return list(cursor.fetchall()) if cursor.description else []
 
 
 def count_reads(operation: Callable[[], object]) -> int:
@@ -198,13 +192,6 @@ def test_request_reads_a_bounded_part_of_its_groups_backlog(monkeypatch) -> None
     reads = count_reads(lambda: publish_many(Outgoing("t", 0, group=group) for group in "ab"))
 
     assert reads < ROWS / 2
-
-
-@contextlib.contextmanager
-def other_session() -> Iterator[Any]:
-    other = connections.create_connection("default")
-    with contextlib.closing(other), other.cursor() as cursor:
-        yield cursor
 
 
 @ON_POSTGRESQL

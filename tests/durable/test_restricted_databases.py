@@ -8,8 +8,7 @@ from django.db import connection, transaction
 
 from groupqueue import Outgoing, publish, publish_many
 from tests.durable.conftest import ON_MYSQL, ON_POSTGRESQL, count_rows, payloads, relay
-from tests.durable.test_query_costs import run
-from tests.durable.test_transactions import FUNCTION
+from tests.durable.sql_helpers import FUNCTION, run
 
 
 @ON_POSTGRESQL

@@ -25,7 +25,10 @@ from tests.durable.conftest import (
     publish_range,
     relay,
 )
-from tests.durable.test_background_send import Sender, sender  # noqa: F401 - a fixture
+from tests.durable.manual_sender import (
+    Sender,
+    sender,  # noqa: F401 - a fixture
+)
 
 HOUR_MS = 3_600_000
 

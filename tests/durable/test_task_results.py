@@ -4,19 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from groupqueue import get_queue, registry
+from groupqueue import get_queue
 from groupqueue.testing import run_until_empty
-from tests.durable.conftest import Configure, Snapshots, count_rows, relay
-from tests.durable.test_actions import needs_sweep
+from tests.durable.conftest import Snapshots, count_rows, relay
+from tests.durable.sweeps import needs_sweep
+from tests.durable.task_handlers import (
+    _task_handlers,  # noqa: F401 - a fixture
+)
 from tests.tasks import shop
-
-HANDLERS = registry._handlers
-
-
-@pytest.fixture(autouse=True)
-def _task_handlers(configure: Configure, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Bring back the handlers that run tasks, which `configure` removes."""
-    monkeypatch.setattr(registry, "_handlers", HANDLERS)
 
 
 def test_task_that_awaits_its_replay_is_not_reported_as_failed(snapshots: Snapshots) -> None:

@@ -22,7 +22,10 @@ from groupqueue.outbox.relay import Relay
 from groupqueue.outbox.senders import background
 from support.servers import wait_until
 from tests.durable.conftest import ON_MYSQL, ON_POSTGRESQL, Configure, logged_actions, payloads
-from tests.durable.test_background_send import Sender, sender  # noqa: F401 - a fixture
+from tests.durable.manual_sender import (
+    Sender,
+    sender,  # noqa: F401 - a fixture
+)
 from tests.worker.databases import migrate_outbox
 
 

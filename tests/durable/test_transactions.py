@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import signal
 import threading
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -26,16 +25,15 @@ from django.urls import path
 
 from groupqueue import Outgoing, apublish, get_queue, handler, publish, publish_many
 from groupqueue.outbox import commit_times, queries
-from groupqueue.outbox.models import KeptMessage, OutgoingMessage
+from groupqueue.outbox.models import KeptMessage
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.deadlines import time_limit
 from support.servers import wait_until
 from tests.durable.conftest import ALL_DATABASES, ON_POSTGRESQL, logged_actions, payloads, relay
-from tests.durable.test_query_costs import other_session, run
-from tests.outbox.test_databases import SERVERS
+from tests.durable.sql_helpers import FUNCTION, TABLE, connected_with, other_session, run
+from tests.outbox.outbox_databases import SERVERS
 from tests.worker.databases import PostgreSQL, migrate_outbox
 
-FUNCTION, TABLE = "groupqueue_outbox_list_groups", OutgoingMessage._meta.db_table
 WITH_PGBOUNCER = pytest.mark.parametrize("database", [SERVERS[0], SERVERS[-1]], indirect=True)
 IN_AND_OUTSIDE_ATOMIC = pytest.mark.parametrize(
     "block", [transaction.atomic, contextlib.nullcontext]
@@ -56,19 +54,6 @@ urlpatterns = [path("<int:status>", view)]
 def warm_up(configure, database) -> None:
     configure(PIPELINE_COMMIT=True)  # It must have no effect.
     publish("t", 0, group="warm-up")
-
-
-@contextlib.contextmanager
-def connected_with(**options: Any) -> Iterator[None]:
-    settings, original = connection.settings_dict, connections["default"]
-    changed = {"OPTIONS": settings["OPTIONS"] | options, "CONN_MAX_AGE": 0}
-    other = connections["default"] = type(original)(settings | changed)
-    try:
-        yield
-    finally:
-        other.close()
-        other.close_pool()
-        connections["default"] = original
 
 
 def run_before_listing(expression: str) -> None:

@@ -20,9 +20,8 @@ from tests.durable.conftest import (
     record,
     relay,
 )
-from tests.durable.test_environments import copy_database  # noqa: F401 - a fixture
-from tests.durable.test_query_costs import other_session, run
-from tests.durable.test_transactions import connected_with
+from tests.durable.database_copies import copy_database  # noqa: F401 - a fixture
+from tests.durable.sql_helpers import connected_with, other_session, run
 
 pytestmark = ON_POSTGRESQL
 

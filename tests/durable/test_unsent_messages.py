@@ -23,8 +23,8 @@ from groupqueue.queues import Queue, recorded_actions
 from groupqueue.tasks import acancel, cancel
 from groupqueue.transport.connections import get_transport
 from tests.durable.conftest import ALL_SERVERS, ON_POSTGRESQL, count_rows, publish_range, relay
-from tests.durable.test_background_send import coalescing, ordered
-from tests.outbox.test_durations import unsent
+from tests.durable.manual_sender import coalescing, ordered
+from tests.outbox.row_helpers import unsent
 
 QUEUE = Queue("default")
 ACTIONS: dict[str, Callable[[str], bool]] = {

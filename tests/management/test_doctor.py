@@ -13,19 +13,10 @@ from groupqueue.core.calls import Settlement
 from groupqueue.core.operations.integrity import FAULT_KINDS
 from groupqueue.core.topic_statistics import TopicStats
 from groupqueue.reports.problems import find_problems
-from support.keys import ShardKeys
 from support.servers import free_port
 from tests.management.conftest import QueueHelper, dump_keys, run_cli, type_input
+from tests.management.queue_states import KEYS, create_orphaned_groups
 from tests.markdown import DOCS, coded, rows
-
-KEYS = ShardKeys("gq:{default:0}")
-
-
-def create_orphaned_groups(helper: QueueHelper, *groups: str) -> None:
-    """Create groups that have messages but are missing from the ready set."""
-    for group in groups:
-        helper.publish(group)
-        helper.client.zrem(KEYS.ready(0), group)
 
 
 def test_healthy_queue_has_no_faults(helper: QueueHelper) -> None:

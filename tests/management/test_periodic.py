@@ -6,7 +6,6 @@ interval that divides that timestamp.
 
 from __future__ import annotations
 
-import time
 from datetime import datetime, timedelta
 from itertools import pairwise
 from typing import Any
@@ -24,20 +23,19 @@ from groupqueue.worker.services import periodic_scheduler
 from groupqueue.worker.services.periodic_scheduler import Scheduler
 from tests.admin.conftest import admin_url, get_page
 from tests.management.conftest import QueueHelper, run_cli
-
-TOPIC, KEY = "reports.daily", "gq:{default:0}:schedule:reports.daily"
-TICKS_SINCE_1970 = 10
-AN_HOUR_AGO, JUST_NOW = 3600.0, 5.0
+from tests.management.schedule_states import (
+    AN_HOUR_AGO,
+    JUST_NOW,
+    KEY,
+    TICKS_SINCE_1970,
+    TOPIC,
+    interval_with_last_tick,
+)
 
 
 @pytest.fixture(autouse=True)
 def own_registry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(registry, "_handlers", {})
-
-
-def interval_with_last_tick(seconds_ago: float) -> timedelta:
-    """Return an interval of several years whose latest tick was `seconds_ago` seconds ago."""
-    return timedelta(seconds=round((time.time() - seconds_ago) / TICKS_SINCE_1970, 3))
 
 
 def declare(seconds_ago: float, **options: Any) -> Handler[None]:

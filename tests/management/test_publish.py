@@ -11,7 +11,8 @@ import pytest
 from groupqueue import Delivery, handler, registry
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.management.subcommands.publish import command
-from tests.management.conftest import CommandResult, QueueHelper, Terminal, run_cli
+from tests.management.conftest import QueueHelper, Terminal, run_cli
+from tests.management.file_publisher import publish
 from tests.table_rows import row
 
 ORDERS = ("number,customer,total\n", "17,Jörg,9.50\n", '18,"Ann, Lee",12\n', "17,Jörg,3\n")
@@ -22,10 +23,6 @@ EXPECTED = [
 ]
 PLAIN = "".join(ORDERS)
 SEMICOLONS = PLAIN.replace('"Ann, Lee"', "Ann# Lee").replace(",", ";").replace("#", ",")
-
-
-def publish(path: Path, *options: str) -> CommandResult:
-    return run_cli("publish", "orders", "--group", "order-{number}", "--file", path, *options)
 
 
 def stored(helper: QueueHelper) -> list[tuple[str, Any]]:

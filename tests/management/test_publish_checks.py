@@ -19,7 +19,7 @@ from groupqueue.management.subcommands.publish import command, deduplication
 from groupqueue.management.subcommands.publish.incremental_readers import ArrayReader
 from groupqueue.reports.dead_letter_export import export_dead_letters
 from tests.management.conftest import run_cli
-from tests.management.test_publish import publish
+from tests.management.file_publisher import publish
 from tests.table_rows import row
 
 

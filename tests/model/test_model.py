@@ -58,7 +58,7 @@ SHARDING_SCRIPTS = {
 }
 """Scripts that tests/shards covers instead, because the model has only one shard."""
 PROBLEM_SCRIPTS = {"note_unloaded"}
-"""Scripts that touch no group. tests/test_problems.py covers them instead."""
+"""Scripts that touch no group. tests/reports/test_problems.py covers them instead."""
 RUN_SCRIPTS = {"read_history", "read_bodies"}
 """Scripts that tests/tasks/test_run_list.py covers instead."""
 FORM_SCRIPTS = {"claim_request"}

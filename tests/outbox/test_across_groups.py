@@ -17,8 +17,12 @@ from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.call import HandlerCall
 from groupqueue.worker.dispatch.planner import Planner
-from tests.outbox.test_exactly_once import release
-from tests.outbox.test_inbox import commit_without_ack, database, effects  # noqa: F401 - fixture
+from tests.outbox.inbox_helpers import (
+    commit_without_ack,
+    database,  # noqa: F401 - a fixture
+    effects,
+)
+from tests.outbox.lease_helpers import release
 from tests.worker.local_worker import LocalWorker
 
 pytestmark = pytest.mark.usefixtures("default_client", "database", "django_db_setup")

@@ -22,8 +22,8 @@ from support.proxy import Proxy
 from support.sentinel import NAME, sentinel
 from support.servers import Server, free_port
 from tests.outbox.conftest import Configure
-from tests.outbox.test_sender import payloads, relay
-from tests.transport.driver.test_node_health import count_waits, frozen
+from tests.outbox.row_helpers import payloads, relay
+from tests.transport.driver.node_faults import count_waits, frozen
 from tests.transport.shards import ONE_HOUR
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]

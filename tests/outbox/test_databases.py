@@ -1,5 +1,7 @@
 """Tests for ordering and transactions with concurrent publishers on database servers."""
 
+# ruff: noqa: F811 - fixtures are imported
+
 from __future__ import annotations
 
 import asyncio
@@ -24,61 +26,28 @@ from groupqueue import (
     publish_many,
     registry,
 )
-from groupqueue.outbox import queries
 from groupqueue.outbox.backlog import get_backlog
 from groupqueue.outbox.models import HandledMessages, OutgoingMessage
 from groupqueue.queues import get_queue
 from groupqueue.testing import run_until_empty
 from groupqueue.worker.call import CallResult, HandlerCall
 from groupqueue.worker.execution.event_loop import EventLoop
-from support.databases import find_program
 from tests.outbox.conftest import Configure
+from tests.outbox.outbox_databases import (
+    database,  # noqa: F401 - a fixture
+)
 from tests.worker.databases import (
     Database,
-    MariaDB,
-    MySQL,
-    PgBouncer,
-    PostgreSQL,
-    as_default,
-    migrate_outbox,
-    requires_mariadb,
-    requires_mysql,
-    requires_postgresql,
 )
 from tests.worker.local_worker import LocalWorker
 
 pytestmark = pytest.mark.usefixtures("configure")
 
-requires_pgbouncer = pytest.mark.skipif(not find_program("pgbouncer"), reason="No PgBouncer")
-SERVERS = [
-    pytest.param(PostgreSQL, marks=requires_postgresql, id="postgresql"),
-    pytest.param(MariaDB, marks=[requires_mariadb, pytest.mark.long], id="mariadb"),
-    pytest.param(MySQL, marks=[requires_mysql, pytest.mark.long], id="mysql"),
-    pytest.param(
-        PgBouncer, marks=[requires_postgresql, requires_pgbouncer, pytest.mark.long], id="pgbouncer"
-    ),
-]
 # A statement that blocks on another transaction times out, which shows up in the log.
 SET_LOCK_TIMEOUT = {
     "postgresql": "SET lock_timeout = 500",
     "mysql": "SET innodb_lock_wait_timeout = 1",
 }
-
-
-@pytest.fixture(params=SERVERS)
-def database(
-    request: pytest.FixtureRequest, django_db_setup: None, django_db_blocker: Any
-) -> Iterator[Database]:
-    """A database on a server, with the outbox tables."""
-    database: Database = request.param()
-    queries._database_names.clear()
-    try:
-        with django_db_blocker.unblock(), as_default(database):
-            migrate_outbox()
-            yield database
-    finally:
-        queries._database_names.clear()
-        database.drop()
 
 
 @contextlib.contextmanager

@@ -6,13 +6,11 @@ import contextlib
 import datetime
 import time
 import weakref
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
 import redis
 from django.db import connection, transaction
-from django.db.models import F
 from django.test.utils import CaptureQueriesContext
 
 from groupqueue import (
@@ -24,45 +22,24 @@ from groupqueue import (
     publish_many,
     registry,
 )
-from groupqueue.core.identifiers import get_timestamp_ms, new_id
 from groupqueue.outbox import commit_times, queries
 from groupqueue.outbox.commit_times import ClockReading
 from groupqueue.outbox.models import OutgoingMessage
-from groupqueue.outbox.senders import backlog, commit
-from groupqueue.publishing import encoding
+from groupqueue.outbox.senders import backlog
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from tests.outbox.conftest import Configure
-from tests.outbox.test_sender import payloads, relay
+from tests.outbox.row_helpers import (
+    HOUR,
+    HOUR_MS,
+    age_rows,
+    payloads,
+    publish_earlier,
+    relay,
+    unsent,
+)
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("configure")]
-
-HOUR = 3600
-HOUR_MS = HOUR * 1000
-
-
-@contextlib.contextmanager
-def unsent() -> Iterator[None]:
-    """Leave committed outbox rows unsent, as if Redis were unavailable."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(commit, "MAX_PAGES", 0)
-        yield
-
-
-def age_rows(hours: float) -> None:
-    OutgoingMessage.objects.update(published_ms=F("published_ms") - round(hours * HOUR_MS))
-
-
-def publish_earlier(payload: object, **options: Any) -> str:
-    """Publish a message with a timestamp two hours in the past, to simulate a late commit."""
-    message_id = f"{time.time_ns() // 1_000_000 - 2 * HOUR_MS:012x}{new_id()[12:]}"
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(encoding, "new_id", lambda: message_id)
-        publish("t", payload, group="group", **options)
-    OutgoingMessage.objects.filter(message_id=message_id).update(
-        published_ms=get_timestamp_ms(message_id)
-    )
-    return message_id
 
 
 def relay_elsewhere() -> None:

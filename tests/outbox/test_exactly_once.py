@@ -13,16 +13,14 @@ from django.contrib.auth.models import Group
 from django.db import connection
 
 from groupqueue import Delivery, handler, publish, registry
-from groupqueue.core.calls import Settlement
 from groupqueue.exceptions import HandlerError, StaleLease
 from groupqueue.outbox.inbox import queries as inbox_queries
 from groupqueue.outbox.models import HandledMessages, OutgoingMessage
 from groupqueue.queues import get_queue
 from groupqueue.testing import run_until_empty
-from groupqueue.transport.connections import get_transport
 from groupqueue.worker.execution import exactly_once
 from tests.outbox.conftest import Configure
-from tests.worker.local_worker import LocalWorker
+from tests.outbox.lease_helpers import claim, release, work
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("default_client")]
 
@@ -30,28 +28,6 @@ pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("
 @pytest.fixture(autouse=True)
 def _isolate_handlers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(registry, "_handlers", {})
-
-
-def claim(batch: int = 1) -> LocalWorker:
-    """Return a new worker that has leased the next messages of the group."""
-    worker = LocalWorker(batch=batch)
-    assert worker.claim()
-    return worker
-
-
-def work(worker: LocalWorker) -> str:
-    """Run the handler and return the outcome, without settling the lease."""
-    worker.table.enqueue([worker.prepare(worker.owned)])
-    worker.run_next()
-    [outcome] = worker.outcomes
-    assert outcome is not None
-    return outcome
-
-
-def release(worker: LocalWorker) -> None:
-    """End a worker's leases as if it had crashed before settling them."""
-    for held in worker.table.all():
-        get_transport().settle(Settlement.release(held.lease))
 
 
 def names() -> list[str]:

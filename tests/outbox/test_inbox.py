@@ -1,99 +1,45 @@
 """Tests for `once` with failovers, operator actions and connection settings, on each database."""
 
+# ruff: noqa: F811 - fixtures are imported
+
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import Any
 
 import pytest
 import redis
-from asgiref.sync import sync_to_async
 from django.db import OperationalError, close_old_connections, connection, connections, transaction
 from django.db.models import F
 from django.db.models.signals import post_delete, post_save
 from django.db.transaction import TransactionManagementError
 
-from groupqueue import Delivery, get_queue, handler, publish, registry
+from groupqueue import Delivery, get_queue, handler, publish
 from groupqueue.exceptions import StaleLease
 from groupqueue.outbox import queries
 from groupqueue.outbox.inbox import queries as inbox_queries
 from groupqueue.outbox.models import HandledMessages, InboxRecord, OutgoingMessage
-from groupqueue.outbox.sql import execute, select
 from groupqueue.testing import run_until_empty
 from groupqueue.worker.execution.exactly_once import STALE_READS_HINT
 from groupqueue.worker.execution.inbox import is_committed
-from tests.outbox.test_exactly_once import claim, release, work
-from tests.outbox.test_inbox_pruning import expire, prune
+from tests.outbox.inbox_helpers import (
+    SERVERS,
+    commit_without_ack,
+    database,  # noqa: F401 - a fixture
+    declare,
+    effects,
+    expire,
+    prune,
+)
+from tests.outbox.lease_helpers import claim, release, work
 from tests.worker.databases import (
     Database,
-    MariaDB,
-    MySQL,
     PostgreSQL,
-    SQLite,
-    as_default,
-    migrate_outbox,
-    requires_mariadb,
-    requires_mysql,
     requires_postgresql,
 )
 
-SERVERS = [
-    pytest.param(PostgreSQL, marks=requires_postgresql),
-    pytest.param(MariaDB, marks=[requires_mariadb, pytest.mark.long]),
-    pytest.param(MySQL, marks=[requires_mysql, pytest.mark.long]),
-]
 pytestmark = pytest.mark.usefixtures("default_client", "database", "django_db_setup")
-
-
-@pytest.fixture(params=[SQLite, *SERVERS])
-def database(
-    request: pytest.FixtureRequest,
-    django_db_blocker: Any,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-) -> Iterator[Database]:
-    database: Database = SQLite(tmp_path) if request.param is SQLite else request.param()
-    monkeypatch.setattr(registry, "_handlers", {})
-    monkeypatch.setattr(queries, "_database_names", {})
-    try:
-        with django_db_blocker.unblock(), as_default(database):
-            migrate_outbox()
-            yield database
-    finally:
-        database.drop()
-
-
-def declare(*hooks: Callable[[], object], is_async: bool = False, batch: int | None = None) -> None:
-    """Declare a handler that inserts each payload into the database.
-
-    After inserting, each handler call runs the next unused function in `hooks`, if there is one.
-    """
-    pending = list(hooks)
-
-    def insert(argument: Any) -> None:
-        deliveries: list[Delivery] = argument if batch else [argument]
-        while deliveries:
-            execute("default", "INSERT INTO notes VALUES (%s)", [deliveries.pop(0).payload])
-        if pending:
-            pending.pop(0)()
-
-    handler("add", once=True, batch=batch)(sync_to_async(insert) if is_async else insert)
-
-
-def effects() -> list[int]:
-    return sorted(number for (number,) in select("default", "SELECT n FROM notes", []))
-
-
-def commit_without_ack(*, legacy: bool = False) -> None:
-    worker = claim()
-    assert work(worker) == "ack"
-    release(worker)
-    if legacy:  # Simulate an older worker, which doesn't write inbox records.
-        InboxRecord.objects.all().delete()
-        HandledMessages.objects.update(recorded_token=None)
 
 
 def work_in_another_thread() -> str:

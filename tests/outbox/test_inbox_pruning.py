@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -25,23 +24,10 @@ from groupqueue.outbox.models import HandledMessages, InboxRecord
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from tests.outbox.conftest import Configure
+from tests.outbox.inbox_helpers import prune
 from tests.shards.conftest import group_in_shard, reshard
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("default_client")]
-
-
-def expire() -> None:
-    InboxRecord.objects.update(seen_ms=0)
-    HandledMessages.objects.update(handled_ms=0)
-
-
-def prune(before_scan: Callable[[calls.ScriptCall[Any]], object] = lambda call: None) -> None:
-    def perform(call: calls.ScriptCall[Any]) -> Any:
-        if call.script == "scan_ids":
-            before_scan(call)
-        return get_transport().perform(call)
-
-    calls.run_flow(InboxPruner("default", "default").full_pass(), perform, lambda seconds: None)
 
 
 def record(message_id: str, group: str = "group", seen_ms: int = 0, queue: str = "default") -> str:

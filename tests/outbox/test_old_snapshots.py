@@ -21,8 +21,8 @@ from groupqueue.outbox.old_snapshots import find_old_snapshot
 from support import databases
 from support.servers import free_port, guardian, wait_until
 from tests.management.conftest import run_cli
-from tests.outbox.test_inbox import database  # noqa: F401 - a fixture
-from tests.outbox.test_query_deadlines import SERVERS
+from tests.outbox.inbox_helpers import database  # noqa: F401 - a fixture
+from tests.outbox.timeout_servers import SERVERS
 from tests.worker.databases import SQLite, as_default
 
 pytestmark = pytest.mark.slow

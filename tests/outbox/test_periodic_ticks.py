@@ -17,7 +17,7 @@ from groupqueue.signals import message_published
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.services.periodic_scheduler import Scheduler
-from tests.management.test_periodic import AN_HOUR_AGO, KEY, TOPIC, interval_with_last_tick
+from tests.management.schedule_states import AN_HOUR_AGO, KEY, TOPIC, interval_with_last_tick
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

@@ -24,21 +24,27 @@ from groupqueue.outbox.inbox.pruning import InboxPruner
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.outbox.relay import Relay, TableRelay
 from groupqueue.outbox.senders import backlog
-from groupqueue.transport.connections import get_transport, new_transport
+from groupqueue.transport.connections import new_transport
 from tests.management.conftest import run_cli
 from tests.outbox.conftest import Configure
-from tests.outbox.test_databases import SERVERS, database  # noqa: F401 - a fixture
-from tests.outbox.test_durations import HOUR, age_rows, publish_earlier, unsent
-from tests.outbox.test_sender import payloads, relay
+from tests.outbox.outbox_databases import (
+    SERVERS,
+    database,  # noqa: F401 - a fixture
+)
+from tests.outbox.row_helpers import (
+    HOUR,
+    age_rows,
+    payloads,
+    publish_earlier,
+    relay,
+    unsent,
+    worker,
+)
 
 pytestmark = pytest.mark.usefixtures("configure")
 on_sqlite = pytest.mark.django_db(transaction=True)
 # PgBouncer is excluded because a session setting would outlive the connection.
 on_servers = pytest.mark.parametrize("database", SERVERS[:3], indirect=True)
-
-
-def worker(name: str = "worker") -> TableRelay:
-    return TableRelay("default", "default", name, get_transport())
 
 
 def fail(*_: object, **__: object) -> None:

@@ -17,8 +17,7 @@ from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.publishing import middleware
 from support.servers import Server
 from tests.outbox.conftest import Configure
-from tests.outbox.test_durations import HOUR, age_rows, unsent
-from tests.outbox.test_sender import payloads, relay
+from tests.outbox.row_helpers import HOUR, age_rows, payloads, relay, unsent
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

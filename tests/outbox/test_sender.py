@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import Any
 
 import pytest
 from django.core.exceptions import SynchronousOnlyOperation
@@ -16,23 +15,14 @@ from groupqueue.exceptions import InvalidMessage
 from groupqueue.outbox import queries
 from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.outbox.senders import commit
-from groupqueue.outbox.senders.backlog import BacklogSender
 from groupqueue.queues import get_queue
 from groupqueue.testing import capture_published
 from groupqueue.transport.connections import get_transport
 from support.servers import Server
 from tests.outbox.conftest import Configure
+from tests.outbox.row_helpers import payloads, relay
 
 pytestmark = pytest.mark.django_db(transaction=True)
-
-
-def payloads(group: str = "group") -> list[Any]:
-    return [message.payload for message in get_queue().peek(group).messages]
-
-
-def relay() -> int:
-    """Send pending rows, as the relay does."""
-    return BacklogSender("default", "default", get_transport()).send_all(60)
 
 
 @pytest.mark.usefixtures("configure")

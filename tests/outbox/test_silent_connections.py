@@ -1,10 +1,12 @@
 """Tests for database connections that stop responding, and for the locks of a dead host."""
 
+# ruff: noqa: F811 - fixtures are imported
+
 from __future__ import annotations
 
 import contextlib
 import select
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -24,13 +26,20 @@ from groupqueue.transport.connections import get_transport
 from groupqueue.worker.execution import database_connections
 from support.proxy import Proxy
 from support.servers import wait_until
-from tests.outbox.test_durations import unsent
-from tests.outbox.test_exactly_once import claim, work
-from tests.outbox.test_inbox import SERVERS, database, declare, effects  # noqa: F401 - a fixture
-from tests.outbox.test_inbox_pruning import prune
-from tests.outbox.test_recovery import worker
-from tests.outbox.test_sender import payloads
-from tests.worker.databases import Database
+from tests.outbox.inbox_helpers import (
+    SERVERS,
+    database,  # noqa: F401 - a fixture
+    declare,
+    effects,
+    prune,
+)
+from tests.outbox.lease_helpers import claim, work
+from tests.outbox.row_helpers import payloads, unsent, worker
+from tests.outbox.silent_connections import (
+    in_thread,
+    proxy,  # noqa: F401 - a fixture
+    select_value,
+)
 
 pytestmark = pytest.mark.usefixtures("configure", "database", "django_db_setup")
 on_servers = pytest.mark.parametrize("database", SERVERS, indirect=True)
@@ -42,16 +51,6 @@ SHOW_LOCK_TIMEOUT = {
 }
 NO_RESPONSE = "did not respond"
 SHOW_IDLE_TIMEOUT = "SHOW idle_in_transaction_session_timeout"
-
-
-@pytest.fixture
-def proxy(database: Database) -> Iterator[Proxy]:  # noqa: F811
-    """A proxy between Django and the database."""
-    connection.close()
-    with Proxy(int(connection.settings_dict["PORT"]), raw=True) as proxy:
-        connection.settings_dict["PORT"] = proxy.port
-        yield proxy
-        connection.close()
 
 
 @contextlib.contextmanager
@@ -72,19 +71,6 @@ def silence(proxy: Proxy) -> Iterator[None]:
             yield
     finally:
         proxy.heal()
-
-
-def select_value(sql: str) -> Any:
-    return statements.select("default", sql, [])[0][0]
-
-
-def in_thread(function: Callable[[], Any]) -> Any:
-    def run() -> Any:
-        with contextlib.closing(connections["default"]):
-            return function()
-
-    with ThreadPoolExecutor(1) as pool:
-        return pool.submit(run).result()
 
 
 @pytest.mark.long

@@ -14,8 +14,12 @@ from groupqueue import publish
 from groupqueue.exceptions import StaleLease
 from groupqueue.outbox import sql as statements
 from groupqueue.testing import run_until_empty
-from tests.outbox.test_exactly_once import claim, work
-from tests.outbox.test_inbox import database, declare, effects  # noqa: F401 - a fixture
+from tests.outbox.inbox_helpers import (
+    database,  # noqa: F401 - a fixture
+    declare,
+    effects,
+)
+from tests.outbox.lease_helpers import claim, work
 from tests.worker.databases import SQLite
 
 pytestmark = [

@@ -22,8 +22,8 @@ from groupqueue.transport.driver import write_confirmation
 from support.clusters import HOST, is_in_sync, send_command
 from support.servers import DEADLINE_SECONDS, Server, start_server, wait_until
 from tests.outbox.conftest import Configure
-from tests.outbox.test_sender import payloads
-from tests.transport.driver.test_node_health import rejecting_writes
+from tests.outbox.row_helpers import payloads
+from tests.transport.driver.node_faults import rejecting_writes
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 

@@ -40,7 +40,7 @@ from tests.promises.store_rows import publish_numbers
 
 def store_inbox() -> None:
     """Simulate a worker that commits its transactions but crashes before acknowledging messages."""
-    from tests.outbox.test_exactly_once import claim, work
+    from tests.outbox.lease_helpers import claim, work
 
     @handler("promises.once", once=True)
     def handle(delivery: Delivery) -> None: ...

@@ -10,13 +10,14 @@ fad6cfcc is 0.4.0.
 over a minute old, so only such a run covers that.
 """
 
+# ruff: noqa: F811 - fixtures are imported
+
 from __future__ import annotations
 
 import contextlib
 import itertools
 import json
 import os
-import shutil
 import subprocess
 import sys
 import time
@@ -33,25 +34,17 @@ from groupqueue import get_queue, publish
 from groupqueue.outbox import queries
 from groupqueue.outbox.models import KeptMessage, OutgoingMessage
 from support.servers import DEADLINE_SECONDS, Server, guardian, wait_until
+from tests.promises.old_releases import (
+    ROOT,
+    WORKER,
+    old_code,  # noqa: F401 - a fixture
+)
 from tests.worker.databases import PostgreSQL, as_default, requires_postgresql
 
-ROOT = Path(__file__).parents[2]
 SECONDS = float(os.environ.get("MIXED_SECONDS", "0"))
-WORKER = ("django", "run_group_workers", "--processes=1", "--concurrency=2")
 PUBLISHER = ("tests.promises.mixed.publisher",)
 
 Start = Callable[..., "subprocess.Popen[bytes]"]
-
-
-@pytest.fixture
-def old_code(old_commit: str, tmp_path: Path) -> Path:
-    """A directory with the package as it was in the old commit."""
-    archive = tmp_path / "old.zip"
-    command = ["git", "archive", f"--output={archive}", old_commit, "groupqueue"]
-    if not shutil.which("git") or subprocess.run(command, cwd=ROOT, check=False).returncode:
-        pytest.skip(f"requires a Git checkout with commit {old_commit}")
-    shutil.unpack_archive(archive, tmp_path / "old")
-    return tmp_path / "old"
 
 
 @pytest.fixture

@@ -10,7 +10,10 @@ from groupqueue import get_queue
 from support.servers import guardian, wait_until
 from tests.docs.project import Project
 from tests.markdown import ROOT, Block
-from tests.promises.test_mixed_releases import WORKER, old_code  # noqa: F401
+from tests.promises.old_releases import (
+    WORKER,
+    old_code,  # noqa: F401 - a fixture
+)
 
 # Not the manual's settings block, which may have keys that the old release rejects.
 SETTINGS = """# mysite/settings.py, at the end

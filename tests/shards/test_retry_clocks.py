@@ -7,7 +7,7 @@ import redis
 
 from groupqueue import Delivery, get_queue, handler, publish
 from groupqueue.testing import run_until_empty
-from tests.management.test_topic_pauses import PAUSES
+from tests.management.queue_states import PAUSES
 from tests.shards.conftest import Configure, group_in_shard, reshard
 
 GROUPS = [group_in_shard(shard, 4) for shard in range(4)]

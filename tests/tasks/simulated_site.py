@@ -14,7 +14,7 @@ from groupqueue.testing import inline_worker
 from groupqueue.worker.call import HandlerCall
 from groupqueue.worker.dispatch.batch_leasing import LeaseExtender
 from groupqueue.worker.execution import failures
-from tests.test_problems import HOUR, MINUTE, Site
+from tests.reports.problem_site import HOUR, MINUTE, Site
 
 STEP_SECONDS = 20
 THREADS = 4

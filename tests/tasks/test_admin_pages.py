@@ -25,8 +25,9 @@ from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from tests.admin.conftest import admin_url, get_page
 from tests.admin.html_parser import Page
+from tests.configuration import configure_queues
 from tests.tasks.conftest import Define
-from tests.tasks.test_finding_runs import column, configure
+from tests.tasks.page_helpers import column
 
 pytestmark = [
     pytest.mark.slow,
@@ -40,7 +41,7 @@ SEND_GROUP = CONCURRENCY_PREFIX + SEND
 
 @pytest.fixture
 def jobs(define: Define, settings: Any) -> Any:
-    configure(settings, HISTORY={"count": 1000}, ON_EXHAUSTED="halt_named", MAX_ATTEMPTS=1)
+    configure_queues(settings, HISTORY={"count": 1000}, ON_EXHAUSTED="halt_named", MAX_ATTEMPTS=1)
     return define("""
         @task(concurrency=2)
         def send(number, to=""):
@@ -130,7 +131,7 @@ def test_traceback_starts_at_the_task(jobs: Any, admin_client: Client) -> None:
 def test_failed_runs_show_their_own_errors(
     jobs: Any, admin_client: Client, settings: Any, monkeypatch: pytest.MonkeyPatch, shards: int
 ) -> None:
-    configure(settings, SHARDS=shards)
+    configure_queues(settings, SHARDS=shards)
     monkeypatch.setattr(dead_letter_errors, "MAX_READ_PER_CALL", 2)
     for name in "abcde":
         jobs.send.enqueue(-1, name)
@@ -286,7 +287,7 @@ def test_pages_show_no_generated_names_markup_or_hidden_text(
     jobs: Any, client: Client, settings: Any, access: str
 ) -> None:
     show = {"hidden": False, "redacted": lambda _topic, payload: payload | {"kwargs": {}}}
-    configure(settings, SHOW_ERRORS=False, SHOW_PAYLOADS=show.get(access, True))
+    configure_queues(settings, SHOW_ERRORS=False, SHOW_PAYLOADS=show.get(access, True))
     user = User.objects.create_user("ann", is_staff=True, is_superuser=access != "viewer")
     user.user_permissions.add(Permission.objects.get(codename="view_groupqueue"))
     client.force_login(user)

@@ -19,9 +19,9 @@ from groupqueue import Snooze
 from groupqueue.exceptions import HandlerTimeout
 from groupqueue.monitoring import responses
 from groupqueue.reports.problems import find_problems
+from tests.reports.problem_site import MINUTE, check
 from tests.tasks.conftest import Define
 from tests.tasks.simulated_site import SimulatedSite
-from tests.test_problems import MINUTE, check
 
 pytestmark = [pytest.mark.django_db, pytest.mark.slow]
 

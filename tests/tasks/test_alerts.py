@@ -12,8 +12,8 @@ from groupqueue.core.calls import Settlement
 from groupqueue.core.display_names import to_label
 from groupqueue.testing import run_until_empty
 from tests.management.conftest import run_cli
+from tests.reports.problem_site import HOUR, Site, run_advice
 from tests.tasks.conftest import Define
-from tests.test_problems import HOUR, Site, run_advice
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

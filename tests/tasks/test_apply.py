@@ -27,8 +27,8 @@ from django.utils import timezone
 from groupqueue.exceptions import HandlerError, InvalidMessage
 from groupqueue.tasks import compat, get_progress, report_progress
 from groupqueue.testing import run_until_empty
+from tests.configuration import use_immediate
 from tests.tasks.conftest import Define
-from tests.tasks.test_test_helpers import use_immediate
 
 PURGE = "@task(takes_context=True)\ndef purge(context, days=30): return days"
 FAILING = """

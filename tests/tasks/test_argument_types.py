@@ -25,12 +25,11 @@ from groupqueue.reports.dead_letter_export import export_dead_letters
 from groupqueue.tasks import compat, enqueue_many, redact_arguments
 from groupqueue.testing import capture_published, run_until_empty
 from tests.admin.conftest import admin_url
+from tests.configuration import configure_queue, configure_tasks, use_immediate
 from tests.durable.conftest import relay
 from tests.management.conftest import run_cli
 from tests.table_rows import row
-from tests.tasks.test_concurrency import configure_queue
-from tests.tasks.test_options import configure, run_failures
-from tests.tasks.test_test_helpers import use_immediate
+from tests.tasks.job_helpers import run_failures
 
 pytestmark = pytest.mark.usefixtures("default_client")
 
@@ -277,7 +276,9 @@ def test_types_survive_a_restore_a_retry_a_redrive_and_running_again(
     define, settings, default_client
 ):
     configure_queue(settings, OUTBOX=True, DURABLE=True)
-    configure(settings, TASK_OPTIONS={"*": {"max_attempts": 2, "on_exhausted": "dead_letter"}})
+    configure_tasks(
+        settings, TASK_OPTIONS={"*": {"max_attempts": 2, "on_exhausted": "dead_letter"}}
+    )
     jobs = define_job(define, once=True, coalesce=True)
     jobs.failures += [KeyError, KeyError]
     user = User.objects.create()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import datetime
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -27,6 +26,7 @@ from tests.management.conftest import run_cli
 from tests.shards.conftest import Configure, configure, group_in_shard, reshard  # noqa: F401
 from tests.tasks import shop
 from tests.tasks.conftest import Define
+from tests.tasks.job_helpers import define_job, set_options
 
 pytestmark = pytest.mark.usefixtures("default_client")
 
@@ -38,14 +38,6 @@ def assert_cancelled(result: Any, attempts: int = 0) -> None:
     assert result.errors[-1].exception_class is TaskCancelled
     assert result.finished_at
     assert not get_queue().check_integrity().faults
-
-
-def set_options(settings: Any, **options: object) -> None:
-    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | options}
-
-
-def define_job(define: Define, work: Callable[[], object], options: str = "") -> Any:
-    return define(f"@task(group='order:17', {options})\ndef job(): work()", work=work).job
 
 
 # Waiting tasks

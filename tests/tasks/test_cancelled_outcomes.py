@@ -22,7 +22,7 @@ from groupqueue.worker.tasks import running
 from tests.management.conftest import run_cli
 from tests.tasks import shop
 from tests.tasks.conftest import Define
-from tests.tasks.test_cancellation import define_job, set_options
+from tests.tasks.job_helpers import define_job, set_options
 
 GROUP = "order:17"
 ENDINGS = ("deploy", "timeout", "last timeout", "release", "crash", "skip")

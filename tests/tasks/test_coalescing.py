@@ -21,19 +21,23 @@ from groupqueue.tasks.compat import InvalidTask
 from groupqueue.tasks.routing import get_message_group
 from groupqueue.testing import capture_published, run_until_empty
 from groupqueue.transport.connections import get_transport
-from groupqueue.worker.call import HandlerCall
 from groupqueue.worker.dispatch import batching_windows
-from groupqueue.worker.dispatch.planner import Planner
 from groupqueue.worker.options import WorkerOptions
+from tests.configuration import configure_queue, configure_tasks
 from tests.durable.conftest import relay
 from tests.management.conftest import run_cli
 from tests.shards.conftest import Configure, configure, group_in_shard, reshard  # noqa: F401
 from tests.table_rows import row
 from tests.tasks.conftest import Define
-from tests.tasks.test_concurrency import claim_all, configure_queue, get_route, get_status
-from tests.tasks.test_options import configure as configure_tasks
-from tests.tasks.test_options import run_failures
-from tests.tasks.test_schedules import EVERY, tick
+from tests.tasks.job_helpers import (
+    claim_all,
+    define_jobs,
+    get_route,
+    get_status,
+    plan,
+    run_failures,
+)
+from tests.tasks.schedule_helpers import EVERY, tick
 from tests.worker.local_worker import LocalWorker
 
 if TYPE_CHECKING:
@@ -50,30 +54,6 @@ def _queue(default_client: redis.Redis, settings: Settings) -> None:
 @pytest.fixture
 def _durable(transactional_db: None, settings: Settings) -> None:
     configure_queue(settings, OUTBOX=True, DURABLE=True)
-
-
-def define_jobs(define: Define, keyword: str = "def", **options: object) -> Any:
-    """Define `job`, which fails for 0, and `other` with the same options."""
-    source = f"""
-        @task(**options)
-        {keyword} job(n=1):
-            calls.append(n)
-            return 100 // n
-
-        @task(**options)
-        {keyword} other(n=1): calls.append(-n)
-        """
-    return define(source, options={"coalesce": True} | options)
-
-
-def plan(**options: Any) -> list[HandlerCall]:
-    """Claim, park and coalesce as a worker does, and return the calls that would start."""
-    worker = LocalWorker(concurrency=100)
-    client = worker.create_client()
-    client.finish_fetch(client.start_fetch(100, 100))
-    planner = Planner(worker.table, use_windows=True, **options)
-    client.run(planner.plan(client.extender))
-    return planner.take_ready()
 
 
 # Which calls merge

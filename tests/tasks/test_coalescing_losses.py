@@ -18,9 +18,9 @@ from groupqueue.queues import get_queue
 from groupqueue.tasks import cancel
 from groupqueue.testing import run_until_empty
 from groupqueue.worker.execution import exactly_once
+from tests.configuration import configure_queue
 from tests.durable.conftest import count_rows, relay
-from tests.tasks.test_coalescing import define_jobs, plan
-from tests.tasks.test_concurrency import configure_queue
+from tests.tasks.job_helpers import define_jobs, plan
 from tests.worker.local_worker import LocalWorker
 
 

@@ -12,50 +12,26 @@ from django.utils import timezone
 
 from groupqueue import get_queue
 from groupqueue.core.generated_groups import CONCURRENCY_PREFIX
-from groupqueue.core.messages import Lease
 from groupqueue.exceptions import GroupFull, InvalidMessage
 from groupqueue.periodic import run_now
 from groupqueue.tasks import cancel, enqueue_many, get_progress, report_progress
 from groupqueue.tasks.checks import check_task_options
 from groupqueue.tasks.compat import InvalidTask
-from groupqueue.testing import capture_published, run_until_empty
-from groupqueue.transport.connections import get_transport
+from groupqueue.testing import run_until_empty
 from tests.admin.conftest import admin_url, get_page
+from tests.configuration import configure_queue, configure_tasks
 from tests.table_rows import row
 from tests.tasks.conftest import Define
-from tests.tasks.test_options import configure, run_failures
-from tests.tasks.test_schedules import EVERY, tick
+from tests.tasks.job_helpers import GROUP, claim_all, get_route, get_status, run_failures
+from tests.tasks.schedule_helpers import EVERY, tick
 
 if TYPE_CHECKING:
     from pytest_django import Settings
-
-GROUP = CONCURRENCY_PREFIX + "tests.jobs.job"
 
 
 @pytest.fixture(autouse=True)
 def _queue(default_client: redis.Redis, settings: Settings) -> None:
     configure_queue(settings, BACKOFF=(60, 300), ON_EXHAUSTED="halt_named")
-
-
-def configure_queue(settings: Settings, **options: object) -> None:
-    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | options}
-
-
-def claim_all() -> list[Lease]:
-    """Claim every call that may run, as a worker with many threads would."""
-    transport = get_transport("default")
-    return list(iter(lambda: transport.claim("worker", 3600), None))
-
-
-def get_route(job: Any, *args: Any) -> tuple[str | None, int | None]:
-    with capture_published() as published:
-        job.enqueue(*args)
-    return published[0].group, published[0].width
-
-
-def get_status(result: Any) -> str:
-    result.refresh()
-    return str(result.status)
 
 
 def test_tasks_with_equal_keys_share_the_limit(define: Define) -> None:
@@ -188,14 +164,14 @@ def test_options_are_merged_with_the_settings(define: Define, settings: Settings
         ("", {"*": {"concurrency_key": "k{n}"}}, (None, None)),
     ]:
         with row(f"{declared} {entries}"):
-            configure(settings, TASK_OPTIONS=entries)
+            configure_tasks(settings, TASK_OPTIONS=entries)
             job = define(f"@task({declared})\ndef job(n): pass").job
             assert get_route(job, 7) == expected
             assert check_task_options() == []
 
 
 def test_using_takes_precedence_over_a_pattern(define: Define, settings: Settings) -> None:
-    configure(settings, TASK_OPTIONS={"*": {"concurrency": 6}})
+    configure_tasks(settings, TASK_OPTIONS={"*": {"concurrency": 6}})
     job = define("@task\ndef job(): pass").job
 
     assert get_route(job.using(group="g")) == ("g", None)
@@ -220,11 +196,11 @@ def test_invalid_options_are_rejected(define: Define, settings: Settings) -> Non
         ({"concurrency": 1, "concurrency_key": 7}, "concurrency_key"),
     ]:
         with row(str(options)):
-            configure(settings)
+            configure_tasks(settings)
             with pytest.raises(InvalidTask, match=text):
                 define("@task(**options)\ndef job(): pass", options=options)
             define("@task\ndef job(): pass")
-            configure(settings, TASK_OPTIONS={"tests.jobs.job": options})
+            configure_tasks(settings, TASK_OPTIONS={"tests.jobs.job": options})
             assert [error.id for error in check_task_options()] == ["groupqueue.E008"]
 
 
@@ -233,7 +209,7 @@ def test_group_conflicts_with_a_limit_from_elsewhere(define: Define, settings: S
         define("@task(concurrency=1)\ndef job(): pass").job.using(group="g")
 
     job = define("@task(group='g')\ndef job(): pass").job
-    configure(settings, TASK_OPTIONS={"tests.jobs.job": {"concurrency": 2}})
+    configure_tasks(settings, TASK_OPTIONS={"tests.jobs.job": {"concurrency": 2}})
 
     assert "in order" in check_task_options()[0].msg
     with pytest.raises(InvalidTask, match="in order"):
@@ -262,7 +238,7 @@ def test_ticks_count_towards_a_declared_limit(define: Define) -> None:
 
 
 def test_pattern_leaves_ticks_in_order(define: Define, settings: Settings) -> None:
-    configure(settings, TASK_OPTIONS={"*": {"concurrency": 6}})
+    configure_tasks(settings, TASK_OPTIONS={"*": {"concurrency": 6}})
     define("@task(every=EVERY)\ndef job(): pass", EVERY=EVERY)
 
     tick()

@@ -11,9 +11,10 @@ from groupqueue.outbox import queries
 from groupqueue.outbox.senders import keeping
 from groupqueue.tasks import enqueue_many
 from groupqueue.testing import run_until_empty
+from tests.configuration import configure_queue
 from tests.durable.conftest import Snapshots, count_rows, relay
-from tests.outbox.test_durations import unsent
-from tests.tasks.test_concurrency import GROUP, configure_queue
+from tests.outbox.row_helpers import unsent
+from tests.tasks.job_helpers import GROUP
 
 
 @pytest.fixture

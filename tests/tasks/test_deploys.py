@@ -20,7 +20,7 @@ from groupqueue.testing import run_until_empty
 from groupqueue.worker import known_tasks
 from tests.management.conftest import run_cli
 from tests.tasks.conftest import Define
-from tests.tasks.test_schedules import EVERY, tick
+from tests.tasks.schedule_helpers import EVERY, tick
 
 SCHEDULED = "@task(every=EVERY, group='g')\ndef job(): ..."
 NEW_SOURCES = {

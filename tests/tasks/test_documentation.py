@@ -21,10 +21,11 @@ from django.utils.safestring import mark_safe
 from groupqueue import Retry, get_queue
 from groupqueue.conf.schema import TASK_KEYS
 from groupqueue.testing import run_until_empty
+from tests.configuration import configure_queue
 from tests.management.conftest import run_cli
 from tests.markdown import DOCS, blocks, coded, rows, section
 from tests.tasks.conftest import Define
-from tests.tasks.test_concurrency import claim_all, configure_queue
+from tests.tasks.job_helpers import claim_all
 
 PAGE = DOCS / "how-to/tasks.md"
 Source = enum.Enum("Source", {"SHOP": "shop"}, type=str)

@@ -17,9 +17,8 @@ from groupqueue.exceptions import UnknownQueue
 from groupqueue.tasks import cancel, compat, enqueue_many, get_progress, immediate, report_progress
 from groupqueue.tasks.schedules import find_schedules
 from groupqueue.testing import run_until_empty
+from tests.configuration import configure_queue, use_immediate
 from tests.markdown import DOCS, blocks, rows
-from tests.tasks.test_concurrency import configure_queue
-from tests.tasks.test_test_helpers import use_immediate
 
 JOB = """
 @task(**options)

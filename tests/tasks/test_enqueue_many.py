@@ -22,7 +22,8 @@ from groupqueue.tasks import GroupQueueBackend, aenqueue_many, cancel, compat, e
 from groupqueue.testing import capture_published, run_until_empty
 from groupqueue.transport.deadlines import current_deadline
 from groupqueue.transport.redis import RedisTransport
-from tests.tasks.test_settings_block import _block, configure  # noqa: F401 - a fixture
+from tests.configuration import configure_queues
+from tests.tasks.settings_block import _block  # noqa: F401 - a fixture
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
@@ -79,7 +80,7 @@ def enqueue_each(task: Any, arguments: list[tuple[Any, ...]]) -> list[Any]:
     ids=str,
 )
 def test_outcome_equals_that_of_a_loop(define, settings, enqueued, options, block) -> None:
-    configure(settings, SHARDS=2)
+    configure_queues(settings, SHARDS=2)
     jobs = define(SOURCE, options=options)
 
     def observe(enqueue: Any, queue: str) -> dict[str, Any]:
@@ -151,7 +152,7 @@ def test_each_backend_enqueues_all_items_or_none(define, settings, enqueued, bac
 def test_invalid_item_is_named_and_nothing_is_enqueued(
     define, settings, backend, item, error
 ) -> None:
-    configure(settings, MAX_PAYLOAD_BYTES=4096)
+    configure_queues(settings, MAX_PAYLOAD_BYTES=4096)
     options = {"STRICT": True} if backend == "ImmediateBackend" else {}
     settings.TASKS = {"default": {"BACKEND": f"groupqueue.tasks.{backend}", "OPTIONS": options}}
     groups = {"a": "a", "long": "x" * 600}
@@ -207,7 +208,7 @@ def test_async_version_accepts_a_queryset(define) -> None:
 def test_tasks_stored_before_an_error_are_signalled(
     define, settings, enqueued, monkeypatch
 ) -> None:
-    configure(settings, OUTBOX=False, DURABLE=False, MAX_GROUP_DEPTH=2)
+    configure_queues(settings, OUTBOX=False, DURABLE=False, MAX_GROUP_DEPTH=2)
     monkeypatch.setattr(sending, "MAX_MESSAGES_PER_CALL", 2)
 
     with pytest.raises(PartlyPublished) as caught:

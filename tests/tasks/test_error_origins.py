@@ -10,9 +10,9 @@ from groupqueue import get_queue
 from groupqueue.core.text_formatting import format_stored_traceback
 from groupqueue.testing import run_until_empty
 from tests.admin.conftest import admin_url, get_page
+from tests.configuration import configure_queues
 from tests.tasks.conftest import Define
-from tests.tasks.test_finding_runs import configure
-from tests.tasks.test_run_list import sign_in
+from tests.tasks.page_helpers import sign_in
 
 pytestmark = [
     pytest.mark.slow,
@@ -23,7 +23,7 @@ pytestmark = [
 
 @pytest.mark.parametrize("form", ["message", "note", "member", "syntax"])
 def test_frames_in_a_message_are_not_the_origin(define: Define, settings: Any, form: str) -> None:
-    configure(settings, SHOW_ERRORS=False)
+    configure_queues(settings, SHOW_ERRORS=False)
     jobs = define("""
         def build_error(form, path):
             output = f'It failed:\\n  File "{path}", line 3, in main\\nOSError'

@@ -5,7 +5,6 @@ from __future__ import annotations
 import datetime
 import hashlib
 import io
-import json
 import threading
 import time
 from collections.abc import Iterator
@@ -38,7 +37,7 @@ from groupqueue.worker.services.eviction import EvictionInterrupted, ServerEvict
 from groupqueue.worker.services.evictor import Evictor
 from support.servers import Server, start_server, wait_until
 from tests.tasks.conftest import Define
-from tests.tasks.test_links import enqueue_twice
+from tests.tasks.job_helpers import drop_results, enqueue_twice
 
 pytestmark = pytest.mark.slow
 
@@ -73,13 +72,6 @@ def client(default_server: Server, tmp_path: Path, settings: Any) -> Iterator[re
     with redis.Redis.from_url(server.url) as client:
         yield client
     server.kill()
-
-
-def drop_results(age: str = "0") -> int:
-    output = io.StringIO()
-    arguments = ("drop-results", "--older-than", age, "--yes", "--json")
-    call_command("group_queues", *arguments, stdout=output)
-    return int(json.loads(output.getvalue())["deleted"])
 
 
 def store_results(

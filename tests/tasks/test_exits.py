@@ -20,7 +20,7 @@ from groupqueue.common import os_signals
 from groupqueue.handlers import exits
 from groupqueue.tasks.compat import task_started
 from groupqueue.testing import run_until_empty
-from tests.tasks.test_concurrency import configure_queue
+from tests.configuration import configure_queue
 
 
 @pytest.fixture(autouse=True)

@@ -21,8 +21,10 @@ from groupqueue.reports import topic_details
 from groupqueue.tasks import cancel
 from groupqueue.testing import run_until_empty
 from tests.admin.conftest import act_url, admin_url, control_url, get_page
+from tests.configuration import configure_queues
 from tests.management.conftest import run_cli
 from tests.tasks.conftest import Define
+from tests.tasks.page_helpers import column
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("default_client")]
 
@@ -44,14 +46,6 @@ def jobs(define: Define, settings: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
         @task(queue_name="slow", every="1h")
         def archive_mail(): ...
     """)
-
-
-def configure(settings: Any, **options: object) -> None:
-    settings.GROUPQUEUE = {name: keys | options for name, keys in settings.GROUPQUEUE.items()}
-
-
-def column(rows: Any, name: str) -> list[str]:
-    return [row[name].text for row in rows]
 
 
 @pytest.mark.parametrize("queue", ["default", "slow"])
@@ -94,7 +88,7 @@ def test_tasks_and_topics_are_found_by_part_of_their_name(jobs: Any, admin_clien
 def test_topic_page_lists_only_its_own_runs_and_waiting_messages(
     jobs: Any, admin_client: Client, settings: Any, shards: int
 ) -> None:
-    configure(settings, HISTORY=HISTORY, SHARDS=shards)
+    configure_queues(settings, HISTORY=HISTORY, SHARDS=shards)
     jobs.sendMail.using(group="order").enqueue(1)
     jobs.sendMail.enqueue(0)
     jobs.sendMail.using(group="halted").enqueue(0)
@@ -124,7 +118,7 @@ def test_topic_page_lists_only_its_own_runs_and_waiting_messages(
 def test_topic_page_shows_the_newest_runs_and_admits_that_there_are_more(
     jobs: Any, admin_client: Client, settings: Any
 ) -> None:
-    configure(settings, HISTORY=HISTORY)
+    configure_queues(settings, HISTORY=HISTORY)
     ids = [jobs.sendMail.using(group="g").enqueue(1).id for _ in range(21)]
     page = get_page(admin_client, admin_url("topic"), topic=SEND)
     assert (len(page.tables["waiting"]), "There may be more" in page.html) == (20, True)
@@ -151,7 +145,7 @@ def test_backlog_is_counted_even_if_the_scan_stops_early(
 def test_old_run_is_found_behind_those_of_a_similar_name(
     jobs: Any, settings: Any, default_client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    configure(settings, HISTORY=HISTORY)
+    configure_queues(settings, HISTORY=HISTORY)
     monkeypatch.setattr(history_scan, "FIRST_READ_BYTES", 1)
     message_id = jobs.sendMail.enqueue(1).id
     run_until_empty()
@@ -183,7 +177,7 @@ def test_old_run_is_found_behind_those_of_a_similar_name(
 def test_rows_show_calls_subject_to_redaction(
     jobs: Any, admin_client: Client, settings: Any, show: Any, expected: str
 ) -> None:
-    configure(settings, SHOW_PAYLOADS=show)
+    configure_queues(settings, SHOW_PAYLOADS=show)
     message_id = jobs.sendMail.using(group="g").enqueue(17, to="secret").id
     publish("note", {"task": "a.b", "args": [], "kwargs": {}}, group="g")
 
@@ -202,7 +196,7 @@ def test_rows_show_calls_subject_to_redaction(
 def test_search_shows_the_call_of_a_dead_letter(
     jobs: Any, admin_client: Client, settings: Any, shards: int
 ) -> None:
-    configure(settings, SHARDS=shards)
+    configure_queues(settings, SHARDS=shards)
     message_id = jobs.sendMail.enqueue(0).id
     run_until_empty(raise_errors=False)
 
@@ -233,7 +227,7 @@ def test_banner_with_a_link_escapes_the_group_name(jobs: Any, admin_client: Clie
 def test_topic_page_finds_a_run_behind_newer_ones(
     jobs: Any, admin_client: Client, settings: Any, default_client: Any
 ) -> None:
-    configure(settings, HISTORY=HISTORY)
+    configure_queues(settings, HISTORY=HISTORY)
     settings.TIME_ZONE = "Asia/Tokyo"
     for _ in range(21):
         jobs.sendMail.enqueue(1)
@@ -256,7 +250,7 @@ def test_topic_page_finds_a_run_behind_newer_ones(
 def test_tasks_that_never_ran_are_listed_under_their_name(
     define: Define, settings: Any, prefix: str
 ) -> None:
-    configure(settings, HISTORY=HISTORY)
+    configure_queues(settings, HISTORY=HISTORY)
     job = define(f"@task(group='g')\n{prefix}def job(): ...").job
     handled = job.enqueue()
     run_until_empty()
@@ -274,7 +268,7 @@ def test_tasks_that_never_ran_are_listed_under_their_name(
 
 
 def test_tables_do_not_show_the_group_of_an_ungrouped_task(jobs: Any, settings: Any) -> None:
-    configure(settings, HISTORY=HISTORY)
+    configure_queues(settings, HISTORY=HISTORY)
     dead = jobs.sendMail.enqueue(0).id
     run_until_empty(raise_errors=False)
     queued = jobs.sendMail.enqueue(17).id

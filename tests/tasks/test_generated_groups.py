@@ -11,8 +11,8 @@ from groupqueue.exceptions import HandlerError, InvalidMessage
 from groupqueue.periodic import run_now
 from groupqueue.tasks.compat import InvalidTask
 from tests.tasks.conftest import Define
-from tests.tasks.test_options import run_failures
-from tests.tasks.test_schedules import EVERY, tick
+from tests.tasks.job_helpers import run_failures
+from tests.tasks.schedule_helpers import EVERY, tick
 
 pytestmark = pytest.mark.usefixtures("default_client")
 

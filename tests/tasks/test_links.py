@@ -9,7 +9,6 @@ from unittest import mock
 
 import pytest
 import redis
-from django.db import transaction
 from django.utils import timezone
 
 from groupqueue import Reject, get_queue
@@ -26,17 +25,11 @@ from tests.management.conftest import run_cli
 from tests.shards.conftest import Configure, configure, group_in_shard, reshard  # noqa: F401
 from tests.tasks import shop
 from tests.tasks.conftest import Define
+from tests.tasks.job_helpers import enqueue_twice
 
 pytestmark = [pytest.mark.usefixtures("default_client"), pytest.mark.django_db(transaction=True)]
 
 DAY_SECONDS = 86_400
-
-
-def enqueue_twice(task: Any, *args: object, key: str = "key") -> str:
-    """Return the id that the duplicate had in its transaction."""
-    with transaction.atomic():
-        task.using(dedup_key=key).enqueue(*args)
-        return str(task.using(dedup_key=key).enqueue(*args).id)
 
 
 def get_link_key(message_id: str) -> str:

@@ -34,9 +34,11 @@ from groupqueue.transport.connections import get_transport
 from groupqueue.transport.diagnostics import doctor, preflight
 from groupqueue.worker.supervisor.health import Health
 from groupqueue.worker.tasks.attempt_status import Attempt
+from tests.configuration import configure_tasks
 from tests.table_rows import row
 from tests.tasks import shop
 from tests.tasks.conftest import Define
+from tests.tasks.job_helpers import run_failures
 
 if TYPE_CHECKING:
     from pytest_django import Settings
@@ -46,14 +48,6 @@ if TYPE_CHECKING:
 def client(default_client: redis.Redis, settings: Settings) -> redis.Redis:
     settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | {"BACKOFF": (60, 300)}}
     return default_client
-
-
-def configure(settings: Settings, **options: object) -> None:
-    settings.TASKS = {"default": settings.TASKS["default"] | {"OPTIONS": options}}
-
-
-def run_failures(**options: Any) -> list[str]:
-    return [item.outcome for item in run_until_empty(raise_errors=False, **options).failures]
 
 
 def command(*arguments: str) -> str:
@@ -143,12 +137,12 @@ def test_task_options_are_applied_in_order_of_precedence(
         "tests.*": {"on_exhausted": "dead_letter"},
         "*": {"on_exhausted": "halt", "max_attempts": 4, "group": "pattern"},
     }
-    configure(settings, TASK_OPTIONS=entries)
+    configure_tasks(settings, TASK_OPTIONS=entries)
     assert jobs.job.enqueue(1).task.group == "declared"
     assert run_failures(advance_parked=True) == ["retry", "dead"]
 
     exact = {"max_attempts": 1, "group": "exact:{n}"}
-    configure(settings, TASK_OPTIONS=entries | {"tests.jobs.job": exact})
+    configure_tasks(settings, TASK_OPTIONS=entries | {"tests.jobs.job": exact})
     assert jobs.job.get_result(jobs.job.enqueue(1).id).task.enqueue(2).task.group == "exact:2"
     assert jobs.job.using(group="declared").enqueue(1).task.group == "declared"
     assert run_failures() == ["dead"] * 3
@@ -168,10 +162,10 @@ def test_invalid_options_are_rejected(settings: Settings) -> None:
         "group": "{",
     }.items():
         with row(name):
-            configure(settings)
+            configure_tasks(settings)
             with pytest.raises(InvalidTask, match=name):
                 task(**{name: value})(shop.note.func)
-            configure(settings, TASK_OPTIONS={"shop.*": {name: value}})
+            configure_tasks(settings, TASK_OPTIONS={"shop.*": {name: value}})
             [error] = check_task_options()
             assert error.is_serious()
             assert name in error.msg
@@ -183,7 +177,7 @@ def test_invalid_options_are_rejected(settings: Settings) -> None:
         ({"DATABASE": "nowhere"}, "nowhere"),
         ({"RESULT_RETENTION": -3}, "-3"),
     ]:
-        configure(settings, **options)
+        configure_tasks(settings, **options)
         [error] = [*check_tasks(), *check_task_options()]
         assert text in error.msg
 
@@ -209,7 +203,7 @@ def test_check_warns_about_unreachable_max_block_in_on_error(
 ) -> None:
     on_error = {"builtins.OSError": {"max_block": "3d"}}
     define("@task(on_error=on_error)\ndef job(): pass", on_error=on_error)
-    configure(settings, TASK_OPTIONS={"shop.*": {"on_error": on_error}})
+    configure_tasks(settings, TASK_OPTIONS={"shop.*": {"on_error": on_error}})
 
     for_pattern, for_task = check_task_retry_limits()
 
@@ -218,7 +212,7 @@ def test_check_warns_about_unreachable_max_block_in_on_error(
 
 
 def test_invalid_max_block_does_not_crash_the_checks(settings: Settings) -> None:
-    configure(settings, TASK_OPTIONS={"shop.*": {"max_block": "long"}})
+    configure_tasks(settings, TASK_OPTIONS={"shop.*": {"max_block": "long"}})
 
     [error] = [*check_task_options(), *check_task_retry_limits()]
 
@@ -357,7 +351,7 @@ def test_enqueue_waits_for_commit_on_the_configured_database(
     monkeypatch.setitem(
         connections.settings, "sales", connection.settings_dict | {"NAME": ":memory:"}
     )
-    configure(settings, DATABASE="sales")
+    configure_tasks(settings, DATABASE="sales")
     with django_db_blocker.unblock():
         for is_rolled_back in (True, False):
             with transaction.atomic(using="sales"):
@@ -450,7 +444,7 @@ def test_task_fails_if_its_body_never_runs(define: Define, source: str) -> None:
 def test_attempt_number_stays_correct_after_old_attempt_records_are_discarded(
     settings: Settings,
 ) -> None:
-    configure(settings, TASK_OPTIONS={"*": {"max_attempts": 60}})
+    configure_tasks(settings, TASK_OPTIONS={"*": {"max_attempts": 60}})
     result = shop.come_back.enqueue(54)
 
     run_failures(advance_parked=True)
@@ -504,7 +498,7 @@ def test_storing_a_result_adds_one_round_trip(
 
     count_calls()  # Loads the scripts.
     with_results = count_calls()
-    configure(settings, RESULT_RETENTION=0)
+    configure_tasks(settings, RESULT_RETENTION=0)
 
     assert with_results - count_calls() == 1
     assert len(client.keys("*:result:*")) == 2
@@ -527,7 +521,7 @@ def test_record_is_not_read_back_after_a_success_without_receivers(monkeypatch) 
 def test_attempts_and_errors_are_reported_when_results_are_disabled(
     settings: Settings, client: redis.Redis, finished: list[Any]
 ) -> None:
-    configure(settings, RESULT_RETENTION=0)
+    configure_tasks(settings, RESULT_RETENTION=0)
     shop.come_back.enqueue(2)
     shop.fail_async.enqueue()
 
@@ -611,7 +605,7 @@ def test_options_of_an_earlier_enqueue_are_not_reused(define: Define, settings: 
     job = define("@task(group='declared')\ndef job(): pass").job
 
     groups = [item.enqueue().task.group for item in (job, job.using(group="used"), job)]
-    configure(settings, TASK_OPTIONS={"tests.jobs.job": {"group": "configured"}})
+    configure_tasks(settings, TASK_OPTIONS={"tests.jobs.job": {"group": "configured"}})
 
     assert [*groups, job.enqueue().task.group] == ["declared", "used", "declared", "configured"]
 

@@ -10,8 +10,8 @@ import django
 import pytest
 
 from groupqueue.tasks.compat import InvalidTask
+from tests.configuration import configure_tasks
 from tests.tasks import shop
-from tests.tasks.test_options import configure
 
 
 @pytest.mark.parametrize("source", ["decorator", "settings"])
@@ -28,7 +28,7 @@ def test_unpickled_result_keeps_the_functions_of_its_task(
     define, settings, published_messages, options, source
 ):
     if source == "settings":
-        configure(settings, TASK_OPTIONS={"*": options})
+        configure_tasks(settings, TASK_OPTIONS={"*": options})
         options = {}
     job = define("@task(**options)\ndef job(n): ...", options=options).job.using(priority=9)
     result = job.enqueue(0)

@@ -14,7 +14,7 @@ from django.utils import timezone
 from groupqueue.exceptions import InvalidMessage
 from groupqueue.tasks import GroupTask, aenqueue_many, compat, enqueue_many
 from groupqueue.testing import capture_published
-from tests.tasks.test_test_helpers import use_immediate
+from tests.configuration import use_immediate
 
 JOBS = """
 from django.tasks import task as django_task

@@ -12,8 +12,8 @@ from groupqueue.tasks import task
 from groupqueue.tasks.checks import check_task_options
 from groupqueue.tasks.compat import InvalidTask, TaskResultDoesNotExist
 from groupqueue.testing import run_until_empty
+from tests.configuration import configure_tasks
 from tests.tasks.conftest import Define
-from tests.tasks.test_options import configure
 
 if TYPE_CHECKING:
     from pytest_django import Settings
@@ -33,7 +33,7 @@ def test_zero_stores_nothing(
     if is_declared:
         options = f"result_retention=0, {options}"
     else:
-        configure(settings, TASK_OPTIONS={"tests.jobs.*": {"result_retention": 0}})
+        configure_tasks(settings, TASK_OPTIONS={"tests.jobs.*": {"result_retention": 0}})
     job = define(f"@task({options})\ndef job(context=None, link=''): return 7").job
     result = job.enqueue(link="secret")
 
@@ -60,7 +60,7 @@ def test_worker_that_cannot_import_the_task_stores_nothing(
 def test_task_overrides_the_backend(
     define: Define, default_client: redis.Redis, settings: Settings, default: int
 ) -> None:
-    configure(settings, RESULT_RETENTION=default)
+    configure_tasks(settings, RESULT_RETENTION=default)
     job = define("@task(group='g', result_retention='1h')\ndef job(): return 7").job
     result = job.enqueue()
     assert job.get_result(result.id).status == "READY"
@@ -75,7 +75,7 @@ def test_task_overrides_the_backend(
 def test_invalid_value_is_rejected(define: Define, settings: Settings, value: object) -> None:
     with pytest.raises(InvalidTask, match=r"tests.jobs.job: result_retention .*use 0"):
         define(f"@task(result_retention={value!r})\ndef job(): ...")
-    configure(settings, TASK_OPTIONS={"*": {"result_retention": value}})
+    configure_tasks(settings, TASK_OPTIONS={"*": {"result_retention": value}})
     assert [message.id for message in check_task_options()] == ["groupqueue.E008"]
 
 

@@ -17,10 +17,10 @@ from groupqueue.tasks.routing import get_message_group
 from groupqueue.testing import run_until_empty
 from tests.admin.conftest import admin_url, get_page
 from tests.admin.html_parser import Form, Page
+from tests.configuration import configure_queues
 from tests.management.conftest import run_cli
 from tests.tasks.conftest import Define
-from tests.tasks.test_finding_runs import configure
-from tests.tasks.test_run_list import follow, sign_in
+from tests.tasks.page_helpers import follow, sign_in
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("default_client")]
 
@@ -65,7 +65,7 @@ def test_double_click_runs_the_task_once_more(
     declaration: str,
     is_durable: bool,
 ) -> None:
-    configure(settings, OUTBOX=is_durable, DURABLE=is_durable, SHARDS=2)
+    configure_queues(settings, OUTBOX=is_durable, DURABLE=is_durable, SHARDS=2)
     monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", is_durable)
     jobs = define(f"sent = []\n{declaration} send(to): sent.append(to)")
     original = jobs.send.enqueue("ada")
@@ -89,7 +89,7 @@ def test_double_click_runs_the_task_once_more(
 def test_new_call_keeps_its_context_but_not_its_delay(
     define: Define, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    configure(settings, MIDDLEWARE=[f"{__name__}.TenantMiddleware"], SHOW_PAYLOADS=False)
+    configure_queues(settings, MIDDLEWARE=[f"{__name__}.TenantMiddleware"], SHOW_PAYLOADS=False)
     send = define("@task(group='declared')\ndef send(to): ...").send
     tomorrow = timezone.now() + datetime.timedelta(days=1)
     original = send.using(group=lambda to: to, priority=90, run_after=tomorrow).enqueue("ada")
@@ -114,7 +114,7 @@ def test_new_call_keeps_its_context_but_not_its_delay(
 def test_new_call_gets_no_headers_from_the_operator(define: Define, settings: Any) -> None:
     original = define("@task(group='mail')\ndef send(): ...").send.enqueue()
     run_until_empty()
-    configure(settings, MIDDLEWARE=[f"{__name__}.TenantMiddleware"])
+    configure_queues(settings, MIDDLEWARE=[f"{__name__}.TenantMiddleware"])
 
     run_again(original.id)
 

@@ -3,30 +3,26 @@
 from __future__ import annotations
 
 import datetime
-import html
-import re
 import time
 from typing import Any
 
 import pytest
-from django.contrib.auth.models import Permission, User
 from django.test import Client
 from django.utils import timezone
 
 from groupqueue import get_queue, handler, handlers, publish, registry
 from groupqueue.core.inspection import history_scan
 from groupqueue.core.inspection.history_scan import HistoryFilter
-from groupqueue.core.message_history import RawEntry, encode_entry, encode_page
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.reports import runs
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.shard_placement import FailedNodes
 from tests.admin.conftest import admin_url, get_page
-from tests.admin.html_parser import Page
+from tests.configuration import configure_queues
 from tests.management.conftest import run_cli
 from tests.tasks.conftest import Define
-from tests.tasks.test_finding_runs import column, configure
+from tests.tasks.page_helpers import column, follow, get_calls, sign_in, store_page
 
 pytestmark = [
     pytest.mark.slow,
@@ -41,7 +37,7 @@ SEND = "tests.jobs.send"
 def jobs(define: Define, settings: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
     monkeypatch.setattr(registry, "_handlers", dict(handlers.registered()))
     monkeypatch.setattr(runs, "MAX_SECONDS", 3600)
-    configure(settings, HISTORY={"count": 1000, "age": "7d"})
+    configure_queues(settings, HISTORY={"count": 1000, "age": "7d"})
     return define("""
         @task(max_attempts=1, on_exhausted="dead_letter")
         def send(number, to=""): return 1 / number
@@ -49,23 +45,6 @@ def jobs(define: Define, settings: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
         @task
         async def archive(to): ...
     """)
-
-
-def sign_in(*permissions: str) -> Client:
-    user = User.objects.create_user(" ".join(permissions), is_staff=True)
-    user.user_permissions.set(Permission.objects.filter(codename__in=permissions))
-    client = Client()
-    client.force_login(user)
-    return client
-
-
-def get_calls(page: Page) -> list[str]:
-    return column(page.tables.get("runs", []), "Call")
-
-
-def follow(client: Client, page: Page, label: str) -> Page:
-    link, *_ = re.findall(rf'href="([^"]*)"\s*>{label}<', page.html)
-    return Page(client.get(html.unescape(link)))
 
 
 def list_ids(cursor: str = "", *, limit: int, **options: Any) -> list[str]:
@@ -79,18 +58,9 @@ def list_ids(cursor: str = "", *, limit: int, **options: Any) -> list[str]:
             return ids
 
 
-def store_page(client: Any, now: int, *ages_seconds: int) -> None:
-    """Store a page of the history, with entries whose ids are their ages."""
-    entries = []
-    for age in ages_seconds:
-        data = encode_entry("group", str(age), b"handled", 1, ("note", 1))
-        entries.append(RawEntry((now - age) * 10**6, b"worker", data[1:]))
-    client.zadd(f"{get_queue().prefix}:history", {encode_page(entries): entries[-1].time_us})
-
-
 @pytest.mark.parametrize("shards", [1, 3])
 def test_filters(jobs: Any, admin_client: Client, settings: Any, shards: int) -> None:
-    configure(settings, SHARDS=shards)
+    configure_queues(settings, SHARDS=shards)
     handler("note")(lambda _: None)
     jobs.send.using(group="order-17").enqueue(17, to="<b>Zoë")
     jobs.send.enqueue(0, to="ada")
@@ -127,7 +97,7 @@ def test_filters(jobs: Any, admin_client: Client, settings: Any, shards: int) ->
 def test_paging_lists_each_run_once_while_others_finish(
     jobs: Any, settings: Any, shards: int
 ) -> None:
-    configure(settings, SHARDS=shards)
+    configure_queues(settings, SHARDS=shards)
     handler("note")(lambda _: None)
     ids = [publish("note", 1, group=f"g{number % 5}") for number in range(20)]
     run_until_empty()
@@ -187,7 +157,7 @@ def test_bounded_search_offers_to_continue(
 def test_large_arguments_are_read_in_several_calls(
     jobs: Any, admin_client: Client, settings: Any
 ) -> None:
-    configure(settings, MAX_PAYLOAD_BYTES=2_000_000)
+    configure_queues(settings, MAX_PAYLOAD_BYTES=2_000_000)
     for _ in range(4):
         jobs.send.enqueue(1, "x" * 1_500_000 + "ada")
     run_until_empty()
@@ -220,7 +190,7 @@ def test_expired_arguments_are_reported(
 def test_right_and_wrong_guesses_get_the_same_answer(jobs: Any, settings: Any, show: Any) -> None:
     jobs.send.enqueue(1, to="secret")
     run_until_empty()
-    configure(settings, SHOW_PAYLOADS=show)
+    configure_queues(settings, SHOW_PAYLOADS=show)
     client = sign_in("view_groupqueue", "" if show is True else "see_payloads")
 
     def ask(name: str, guess: str) -> str:
@@ -241,7 +211,7 @@ def test_right_and_wrong_guesses_get_the_same_answer(jobs: Any, settings: Any, s
 def test_unavailable_shard_makes_the_list_partial(
     jobs: Any, settings: Any, monkeypatch: pytest.MonkeyPatch, script: str
 ) -> None:
-    configure(settings, SHARDS=2)
+    configure_queues(settings, SHARDS=2)
     groups = [f"g{number}" for number in range(8)]
     for group in groups:
         jobs.send.using(group=group).enqueue(1, "ada")
@@ -274,7 +244,7 @@ def test_invalid_input_is_explained(admin_client: Client, settings: Any) -> None
     ):
         assert cause in get_page(admin_client, admin_url("runs"), **query).html
     assert run_cli("runs", "--cursor", "1.2").code == 2
-    configure(settings, HISTORY=None)
+    configure_queues(settings, HISTORY=None)
     assert "HISTORY" in get_page(admin_client, admin_url("runs")).html
     assert not run_cli("runs", "--json").document["is_complete"]
 

@@ -9,20 +9,17 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import redis
 
-from groupqueue import get_queue, handler, handlers, registry, signals
+from groupqueue import get_queue, handler, handlers, registry
 from groupqueue.periodic import get_schedules, run_now, upcoming
 from groupqueue.tasks import compat
 from groupqueue.tasks.compat import InvalidTask
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
-from groupqueue.worker.services.periodic_scheduler import Scheduler
-from tests.management.test_periodic import AN_HOUR_AGO, interval_with_last_tick
 from tests.tasks.conftest import Define
+from tests.tasks.schedule_helpers import EVERY, tick
 
 if TYPE_CHECKING:
     from pytest_django import Settings
-
-EVERY = interval_with_last_tick(AN_HOUR_AGO)
 
 
 @pytest.fixture(autouse=True)
@@ -35,13 +32,6 @@ def enqueued(default_client: redis.Redis) -> Iterator[list[Any]]:
     compat.task_enqueued.connect(receive)
     yield results
     compat.task_enqueued.disconnect(receive)
-
-
-def tick(queue: str = "default") -> None:
-    """Let a worker that started before the latest tick submit it."""
-    scheduler = Scheduler(queue, get_transport(queue), send_signal=signals.send)
-    scheduler._started_at -= 2 * AN_HOUR_AGO
-    scheduler.publish_due()
 
 
 @pytest.mark.parametrize("keyword", ["def", "async def"])

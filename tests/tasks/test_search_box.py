@@ -20,9 +20,9 @@ from groupqueue.tasks import redact_arguments
 from groupqueue.testing import run_until_empty
 from tests.admin.conftest import admin_url, get_page
 from tests.admin.html_parser import Page
+from tests.configuration import configure_queues
 from tests.tasks.conftest import Define
-from tests.tasks.test_finding_runs import column, configure
-from tests.tasks.test_run_list import follow, get_calls, sign_in, store_page
+from tests.tasks.page_helpers import column, follow, get_calls, sign_in, store_page
 
 pytestmark = [
     pytest.mark.slow,
@@ -35,7 +35,7 @@ pytestmark = [
 def jobs(define: Define, settings: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
     monkeypatch.setattr(runs, "MAX_SECONDS", 3600)
     monkeypatch.setattr(payload_search, "MAX_SECONDS", 3600)
-    configure(settings, HISTORY={"count": 1000})
+    configure_queues(settings, HISTORY={"count": 1000})
     return define("""
         @task(group="order-{number}")
         def ship(number): ...
@@ -71,7 +71,7 @@ def enqueue_in_every_state(jobs: Any, number: int) -> None:
 def test_number_is_found_in_every_state(
     jobs: Any, admin_client: Client, settings: Any, shards: int
 ) -> None:
-    configure(settings, SHARDS=shards)
+    configure_queues(settings, SHARDS=shards)
     jobs.ship.enqueue(4750)
     jobs.mail.enqueue(17)
     enqueue_in_every_state(jobs, 4750)
@@ -129,7 +129,7 @@ def test_short_number_does_not_match_the_ids_of_ungrouped_tasks(
 def test_outbox_rows_are_searched(
     jobs: Any, admin_client: Client, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    configure(settings, OUTBOX=True, MAX_GROUP_DEPTH=1)
+    configure_queues(settings, OUTBOX=True, MAX_GROUP_DEPTH=1)
     for number in (1, 2, 475_047_504_750):
         jobs.invoice.enqueue(number)
 
@@ -197,7 +197,7 @@ def test_missing_data_is_reported_beside_the_matches(
     jobs.ship.enqueue(4750)
 
     assert "have expired: 1" in get_gaps(find(admin_client, "4750"))
-    configure(settings, HISTORY=None)
+    configure_queues(settings, HISTORY=None)
     page = find(admin_client, "4750")
     assert page.tables["groups-default"]
     assert "HISTORY" in get_gaps(page)
@@ -215,7 +215,7 @@ def test_right_and_wrong_guesses_of_a_hidden_value_look_the_same(
         return redact_arguments(payload, payload["task"], name)
 
     show = {"hidden": False, "redacted": redact}.get(access, True)
-    configure(settings, SHOW_PAYLOADS=show, SHOW_ERRORS=False)
+    configure_queues(settings, SHOW_PAYLOADS=show, SHOW_ERRORS=False)
     client = sign_in("view_groupqueue", *([] if access == "viewer" else ["see_payloads"]))
     enqueue_in_every_state(jobs, 475_047_504_750)
 

@@ -7,20 +7,21 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pytest
-import redis
 from django.db import transaction
 
-from groupqueue import get_queue, handler, handlers, publish, registry
+from groupqueue import get_queue, handler, publish
 from groupqueue.conf import get_config
 from groupqueue.exceptions import ConfigurationError, HandlerTimeout
 from groupqueue.periodic import get_schedules, run_now, upcoming
-from groupqueue.tasks import compat, enqueue_warnings, schedules
+from groupqueue.tasks import compat, schedules
 from groupqueue.tasks.checks import check_task_options
 from groupqueue.testing import run_until_empty
 from groupqueue.transport import connections
+from tests.configuration import configure_queues
 from tests.docs.project import SETTINGS_BLOCK
 from tests.tasks.conftest import Define
-from tests.tasks.test_schedules import EVERY, tick
+from tests.tasks.schedule_helpers import EVERY, tick
+from tests.tasks.settings_block import _block  # noqa: F401 - a fixture
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -28,24 +29,6 @@ if TYPE_CHECKING:
     from pytest_django import Settings
 
 pytestmark = pytest.mark.django_db(transaction=True)
-
-
-@pytest.fixture(autouse=True)
-def _block(
-    default_client: redis.Redis, settings: Settings, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("REDIS_URL", settings.GROUPQUEUE["default"]["CONNECTION"])
-    monkeypatch.setattr(registry, "_handlers", dict(handlers.registered()))
-    names = SETTINGS_BLOCK.run(
-        INSTALLED_APPS=[], BASE_DIR="/nonexistent", DATABASES={"default": {}}
-    )
-    settings.GROUPQUEUE = dict.fromkeys(("default", "slow", "mail"), names["GROUPQUEUE"]["default"])
-    settings.TASKS = names["TASKS"]
-    enqueue_warnings._log_commit_hook.cache_clear()
-
-
-def configure(settings: Settings, **options: object) -> None:
-    settings.GROUPQUEUE = {name: keys | options for name, keys in settings.GROUPQUEUE.items()}
 
 
 def route(settings: Settings, queues: dict[str, Any], **backend: object) -> None:
@@ -81,7 +64,7 @@ def test_retries_last_as_long_as_documented() -> None:
 def test_only_named_groups_halt(
     define: Define, settings: Settings, *, error: Exception, keyword: str, group: Any, outcome: str
 ) -> None:
-    configure(settings, MAX_ATTEMPTS=1, MAX_CRASHES=1, SHARDS=2)
+    configure_queues(settings, MAX_ATTEMPTS=1, MAX_CRASHES=1, SHARDS=2)
     jobs = define(f"@task(group=group)\n{keyword} job(): raise error", group=group, error=error)
     jobs.job.using(dedup_key="key").enqueue()
 
@@ -89,7 +72,7 @@ def test_only_named_groups_halt(
 
 
 def test_batch_with_named_and_ungrouped_messages(settings: Settings) -> None:
-    configure(settings, MAX_ATTEMPTS=1)
+    configure_queues(settings, MAX_ATTEMPTS=1)
     handler("sum", batch=10, across_groups=True)(lambda _: 1 / 0)
     ungrouped = publish("sum", 1, group=None)
     publish("sum", 2, group="sum")
@@ -104,7 +87,7 @@ def test_batch_with_named_and_ungrouped_messages(settings: Settings) -> None:
 def test_failed_ticks_and_manual_runs_are_dead_lettered(
     define: Define, settings: Settings, group: str | None, *, is_task: bool
 ) -> None:
-    configure(settings, MAX_ATTEMPTS=1)
+    configure_queues(settings, MAX_ATTEMPTS=1)
     if is_task:
         define("@task(every=EVERY, group=group)\ndef job(): 1 / 0", EVERY=EVERY, group=group)
     else:
@@ -148,7 +131,7 @@ def test_tick_of_a_task_that_cannot_be_imported_is_dead_lettered(define: Define)
 def test_ticks_do_not_pile_up_behind_a_retry(
     define: Define, settings: Settings, overlap: str | None, expected: tuple[str, int]
 ) -> None:
-    configure(settings, BACKOFF=(300, 300))
+    configure_queues(settings, BACKOFF=(300, 300))
     define("@task(every=EVERY, overlap=overlap)\ndef job(): 1 / 0", EVERY=EVERY, overlap=overlap)
     run_now(get_queue(), "tests.jobs.job")
     assert run_failures() == ["retry"]
@@ -169,7 +152,7 @@ def test_empty_url_counts_as_unset(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("ending", [" ", '"'])
 def test_stray_end_of_url_is_named(settings: Settings, ending: str) -> None:
-    configure(settings, CONNECTION=f"redis://127.0.0.1:1/0{ending}")
+    configure_queues(settings, CONNECTION=f"redis://127.0.0.1:1/0{ending}")
 
     with pytest.raises(ConfigurationError, match="ends with a space or a quotation mark"):
         connections.location("default")
@@ -178,7 +161,7 @@ def test_stray_end_of_url_is_named(settings: Settings, ending: str) -> None:
 def test_embedded_server_requires_debug_or_a_test_run(
     settings: Settings, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    configure(settings, CONNECTION=f"embedded://{tmp_path}")
+    configure_queues(settings, CONNECTION=f"embedded://{tmp_path}")
     assert connections.location("default").startswith("unix://")
 
     monkeypatch.setattr(connections.key_prefix_for_tests, "is_django_test_run", lambda: False)
@@ -188,7 +171,7 @@ def test_embedded_server_requires_debug_or_a_test_run(
     settings.DEBUG = True
     assert connections.location("default").startswith("unix://")
     settings.DEBUG = False
-    configure(settings, EMBEDDED_REQUIRES_DEBUG=False)
+    configure_queues(settings, EMBEDDED_REQUIRES_DEBUG=False)
     assert connections.location("default").startswith("unix://")
 
 
@@ -266,7 +249,7 @@ def test_enqueuing_does_not_warn_otherwise(
     define: Define, settings: Settings, caplog: pytest.LogCaptureFixture, case: str
 ) -> None:
     settings.DEBUG = case != "production"
-    configure(settings, OUTBOX=case != "no outbox", DURABLE=False)
+    configure_queues(settings, OUTBOX=case != "no outbox", DURABLE=False)
     job = define("@task\ndef job(): ...").job
 
     def receive(**_: object) -> None:

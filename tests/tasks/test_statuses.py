@@ -28,7 +28,7 @@ from support.servers import wait_for_next_ms
 from tests.durable.conftest import relay
 from tests.management.conftest import run_cli
 from tests.tasks.conftest import Define
-from tests.tasks.test_eviction import drop_results
+from tests.tasks.job_helpers import drop_results
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 

@@ -17,6 +17,7 @@ from groupqueue import publish
 from groupqueue.exceptions import InvalidMessage
 from groupqueue.tasks.compat import ImmediateBackend
 from groupqueue.testing import PublishedMessages, run_until_empty
+from tests.configuration import use_immediate
 from tests.tasks.conftest import Define
 
 if TYPE_CHECKING:
@@ -61,12 +62,6 @@ def receive(value): calls.append(value)
 @task
 def produce(): return value
 """
-
-
-def use_immediate(settings: Settings, **options: object) -> None:
-    settings.TASKS = {
-        "default": {"BACKEND": "groupqueue.tasks.ImmediateBackend", "OPTIONS": options}
-    }
 
 
 def observe(jobs: Any, direction: str) -> tuple[tuple[Any, ...], list[str]]:

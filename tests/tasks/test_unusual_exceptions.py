@@ -10,7 +10,7 @@ import pytest
 from groupqueue.testing import run_until_empty
 from groupqueue.worker import log_escaping
 from tests.tasks.conftest import Define
-from tests.worker.execution.test_unusual_exceptions import every_error
+from tests.worker.execution.unusual_exceptions import every_error
 
 
 @every_error

@@ -19,7 +19,7 @@ import pytest
 from groupqueue.outbox.senders.background import MAX_MESSAGES
 from support.databases import find_program
 from support.servers import DEADLINE_SECONDS, Server, wait_until
-from tests.promises.test_mixed_releases import old_code  # noqa: F401 - a fixture
+from tests.promises.old_releases import old_code  # noqa: F401 - a fixture
 from tests.web_servers.conftest import GROUPS, Site, WebServer
 from tests.worker.databases import MySQL, PgBouncer, PostgreSQL, requires_mysql, requires_postgresql
 

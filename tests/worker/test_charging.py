@@ -20,9 +20,9 @@ from groupqueue.worker.leases import OwnedLease
 from tests.fuzz.inline_worker import drain_queue, run_dispatcher
 from tests.worker.harness import WorkerHarness
 from tests.worker.lifecycle.scenario import APP, Scenario, requires_tasks
+from tests.worker.lost_hosts import ALWAYS, lose_host
 from tests.worker.traces import wait_until
 
-ALWAYS = 1000
 ALWAYS_PREFETCH = {
     "groupqueue.worker.dispatch.prefetch.PREFETCH_WINDOW_SECONDS": 3600,
     "groupqueue.worker.dispatch.prefetch.PREFETCH_TIMEOUT_SECONDS": 3600,
@@ -62,15 +62,6 @@ class GiveBackSpy:
 
     def wait_for(self, group: str) -> None:
         wait_until(lambda: self.dispatcher.wake() or group in self.groups, f"{group!r} to return")
-
-
-def lose_host(harness: WorkerHarness, *groups: str, times: int = 1) -> None:
-    """Lease the groups to a worker that is never heard from again, and expire the leases."""
-    for _ in range(times):
-        for _ in groups:
-            assert get_transport(harness.queue).claim("lost-host", 3600)
-        for group in groups:
-            harness.expire_lease(group)
 
 
 # Leases that are given back ---------------------------------------------------------------

@@ -11,7 +11,7 @@ from groupqueue.worker.execution.connection_limits import CONNECTIONS_PER_CALL
 from groupqueue.worker.execution.sync_to_async_threads import THREADS_PER_CALL
 from tests.worker.databases import PostgreSQL, as_default, migrate_outbox, requires_postgresql
 from tests.worker.harness import WorkerHarness
-from tests.worker.supervisor.test_probes import HttpWorker
+from tests.worker.supervisor.http_worker import HttpWorker
 from tests.worker.traces import wait_until
 
 APP = "tests.worker.bystanders"

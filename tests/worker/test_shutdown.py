@@ -17,7 +17,7 @@ import pytest
 from groupqueue import Delivery
 from groupqueue.worker.logs import InterruptedMessage, log_interrupted
 from support.servers import Server
-from tests.core.test_delivery import CONTENT, LEASE
+from tests.core.sample_messages import CONTENT, LEASE
 from tests.platforms import requires_linux
 from tests.worker.fork_server import FULL_SHUTDOWN_ENV_VAR
 from tests.worker.harness import Worker, WorkerHarness

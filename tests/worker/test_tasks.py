@@ -14,8 +14,7 @@ from tests import settings
 from tests.worker.harness import WorkerHarness
 from tests.worker.lifecycle.scenario import GRACE
 from tests.worker.local_worker import LocalWorker
-from tests.worker.services.test_call_reports import get_workers
-from tests.worker.services.test_heartbeats import FAST_HEARTBEATS
+from tests.worker.services.heartbeat_helpers import FAST_HEARTBEATS, get_workers
 from tests.worker.traces import wait_until
 
 if not hasattr(settings, "TASKS"):

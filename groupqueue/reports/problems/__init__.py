@@ -2,7 +2,7 @@
 
 `reading` collects the `Evidence`, and the modules in `rules` turn it into problems. `failing` and
 `lateness` decide which failures and delays are expected. A new problem also needs an entry in
-`PROBLEM_IDS`, a row in docs/operations/doctor.md, and a state in tests/test_problems.py.
+`PROBLEM_IDS`, a row in docs/operations/doctor.md, and a state in tests/reports/test_problems.py.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Tests for `groupqueue.core.inspection`."""
+"""Tests for the queries about queues, groups and messages."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import inspect
 import threading
 import traceback
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -37,6 +36,7 @@ from support.clusters import HOST, Cluster, running_cluster, send_command
 from support.proxy import Proxy
 from support.servers import Server, available_kinds, free_port, wait_until
 from tests import tls
+from tests.transport.driver.node_faults import call_async, on_retry
 from tests.transport.shards import ONE_HOUR, row
 
 TransportFactory = Callable[..., Any]
@@ -73,13 +73,6 @@ def slow_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "groupqueue.transport.driver.client_cloning.FAIL_FAST_TIMEOUT_SECONDS", ONE_HOUR
     )
-
-
-async def call_async(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Call a sync or async method without blocking the event loop."""
-    if inspect.iscoroutinefunction(method):
-        return await method(*args, **kwargs)
-    return await asyncio.to_thread(method, *args, **kwargs)
 
 
 def group_depth(cluster: Cluster, prefix: str) -> int:
@@ -209,12 +202,6 @@ async def test_fail_fast_calls_do_not_wait_for_slot_migration(
         await call_async(*call)
     assert group_depth(cluster, queue_prefix) == 3
     assert send_command(source, "KEYS", f"{queue_prefix}*") == []
-
-
-def on_retry(transport: Any, callback: Callable[[], object]) -> None:
-    """Run `callback` whenever the first attempt of a call fails."""
-    retry_flow = transport._retry_flow
-    transport._retry_flow = lambda *args: (callback(), retry_flow(*args))[1]
 
 
 @pytest.mark.parametrize("transport_class", TRANSPORTS)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -33,7 +32,7 @@ from support.servers import (
     start_server,
     wait_until,
 )
-from tests.transport.driver.test_cluster_routing import call_async
+from tests.transport.driver.node_faults import call_async, count_waits, frozen, rejecting_writes
 
 Connect = Callable[..., Any]
 
@@ -85,26 +84,6 @@ def record_attempts(transport: Any) -> list[object]:
     attempts, attempt = [], transport._attempt
     transport._attempt = lambda call: (attempts.append(call), attempt(call))[1]
     return attempts
-
-
-@contextmanager
-def frozen(server: Server) -> Iterator[None]:
-    """Suspend a server."""
-    server.pause()
-    try:
-        yield
-    finally:
-        server.resume()
-
-
-@contextmanager
-def rejecting_writes(server: Server) -> Iterator[None]:
-    """Make a server reject writes, which is faster than stopping and restarting it."""
-    send_command(server, "CONFIG", "SET", "min-replicas-to-write", 1)
-    try:
-        yield
-    finally:
-        send_command(server, "CONFIG", "SET", "min-replicas-to-write", 0)
 
 
 @pytest.mark.long
@@ -263,14 +242,6 @@ async def test_cluster_redirect_works_with_unknown_endpoint_but_fails_if_hostnam
         await send(transport, prefix)
     finally:
         prefer("ip")
-
-
-def count_waits(server: Server) -> int:
-    """Return the number of WAIT commands that a server has run since the previous check."""
-    with redis.Redis.from_url(server.url) as client:
-        count = client.info("commandstats").get("cmdstat_wait", {"calls": 0})["calls"]
-        client.config_resetstat()
-    return count
 
 
 @pytest.mark.long

@@ -30,7 +30,7 @@ from support.servers import (
     start_server,
     wait_until,
 )
-from tests.transport.driver.test_cluster_routing import call_async, on_retry
+from tests.transport.driver.node_faults import call_async, on_retry
 from tests.transport.shards import ONE_HOUR
 
 Connect = Callable[..., Any]

@@ -14,16 +14,8 @@ from groupqueue.core.rate_limits import Rate, Rates
 from groupqueue.exceptions import WrongKeyType
 from tests.transport.envelopes import agenda, audit, bodies, cancel, handle_all, held, send, stat
 from tests.transport.group_states import check
+from tests.transport.scripts.script_helpers import fail_group
 from tests.transport.shards import Shard
-
-
-async def fail_group(shard: Shard, count: int, *, group: str = "group", tier: int = 0) -> list[str]:
-    """Publish numbered messages, settle the first with `dead_group` and return the ids."""
-    ids = await shard.publish_many([(group, b"%d" % number, tier) for number in range(count)])
-    lease = await shard.claim()
-    assert lease.id == ids[0]
-    await shard.transport.settle(Settlement.dead_group(lease, "max_attempts", "boom"))
-    return ids
 
 
 async def finish_dead_lettering(shard: Shard) -> list[RemovedMessage]:

@@ -8,7 +8,7 @@ import pytest
 
 from groupqueue.core import calls
 from tests.transport.envelopes import stat
-from tests.transport.scripts.test_dead_letters import add_dead_letter, publish_dead_letters
+from tests.transport.scripts.script_helpers import add_dead_letter, publish_dead_letters
 from tests.transport.shards import Shard
 
 HOUR_MS = 3_600_000

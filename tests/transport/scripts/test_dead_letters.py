@@ -12,8 +12,6 @@ import pytest
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, Settlement
-from groupqueue.core.codec import JSONCodec
-from groupqueue.core.identifiers import new_id
 from groupqueue.core.inspection.dead_letter_reader import (
     DeadLetterReader,
 )
@@ -29,16 +27,17 @@ from groupqueue.core.operations.bulk_jobs import BulkJob, JobKind
 from groupqueue.core.operations.foreground_bulk_runner import ForegroundRunner
 from groupqueue.exceptions import InvalidArgument, ServerRefused, StaleLease
 from tests.transport.group_states import check, create_group_in_state
+from tests.transport.scripts.script_helpers import (
+    CODEC,
+    LONG_AGO_MS,
+    add_dead_letter,
+    body,
+    publish_dead_letters,
+)
 from tests.transport.shards import Shard
 from tests.transport.table_cases import collect_failures
 
-CODEC = JSONCodec()
 INFINITY = float("inf")
-LONG_AGO_MS = 1_700_000_000_000
-
-
-def body(payload: Any, topic: str = "topic") -> bytes:
-    return CODEC.encode(topic, payload, None)
 
 
 async def run(shard: Shard, flow: Flow[Any], *, between: Any = None) -> Any:
@@ -86,36 +85,11 @@ async def drop(shard: Shard, selection: DeadLetterFilter = ALL_DEAD_LETTERS) -> 
     return await run(shard, bulk_flow(shard, "drop", selection))
 
 
-async def publish_dead_letters(shard: Shard, group: str, *payloads: Any, tier: int = 0) -> None:
-    """Publish and dead-letter each payload. No other group may be due."""
-    await shard.publish(group, *map(body, payloads), priority=tier)
-    for _ in payloads:
-        lease = await shard.transport.claim("worker", 60)
-        assert lease.group == group
-        await shard.transport.settle(Settlement.dead(lease, "why", "boom"))
-
-
 def add_dead_letters(shard: Shard, groups: Sequence[str], count: int) -> None:
     """Add `count` dead letters per group, interleaving the groups."""
     for number in range(count):
         for group in groups:
             add_dead_letter(shard, None, group, payload=number)
-
-
-def add_dead_letter(shard: Shard, when_ms: int | None, group: str, **fields: Any) -> str:
-    """Add a dead letter at `when_ms` (default: now) and return its entry id."""
-    message = b"%013d" % LONG_AGO_MS + b"0" * 13 + body(fields.pop("payload", 1))
-    dead_letter = {
-        "group": group,
-        "tier": "0",
-        "element": new_id().encode() + message,
-        "reason": "why",
-        "error": "",
-        "deliveries": "1",
-        "failures": "1",
-    } | fields
-    entry = "*" if when_ms is None else f"{when_ms}-0"
-    return shard.redis.xadd(shard.named("dead"), dead_letter, id=entry).decode()
 
 
 def payloads(shard: Shard, group: str = "group") -> list[Any]:

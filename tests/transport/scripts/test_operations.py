@@ -7,11 +7,11 @@ import pytest
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.codec import JSONCodec
-from groupqueue.core.inspection.explanations import Explanation, decode_explanation
 from groupqueue.core.inspection.stored_messages import MessagePage, peek_decoder
 from groupqueue.core.messages import Lease
 from groupqueue.exceptions import StaleLease
 from tests.transport.group_states import STATES, check, create_group_in_state
+from tests.transport.scripts.script_helpers import explain, pause
 from tests.transport.shards import Shard, until
 from tests.transport.table_cases import collect_failures
 
@@ -33,19 +33,9 @@ async def purge(shard: Shard, *groups: str) -> calls.operations.PurgeResult:
     return await shard.transport.perform(calls.operations.purge(shard.prefix, groups or ["group"]))
 
 
-async def explain(shard: Shard, group: str = "group") -> Explanation:
-    return await shard.transport.perform(
-        calls.inspection.explain(shard.prefix, group, decode_explanation)
-    )
-
-
 async def peek(shard: Shard, start: int = 0, limit: int = 20, group: str = "group") -> MessagePage:
     call = calls.inspection.peek(shard.prefix, group, start, limit, peek_decoder(CODEC))
     return await shard.transport.perform(call)
-
-
-async def pause(shard: Shard, group: str = "group") -> bool:
-    return await shard.transport.perform(calls.operations.pause(shard.prefix, group, "why"))
 
 
 async def is_fenced_out(shard: Shard, lease: Lease) -> bool:

@@ -14,8 +14,7 @@ from groupqueue.core.inspection.snapshot import (
 )
 from tests.transport.envelopes import promote, scheduled, send, set_due
 from tests.transport.group_states import STATES, check, create_group_in_state
-from tests.transport.scripts.test_dead_letter_groups import fail_group
-from tests.transport.scripts.test_operations import explain, pause
+from tests.transport.scripts.script_helpers import explain, fail_group, pause
 from tests.transport.shards import Shard
 from tests.transport.table_cases import collect_failures
 

@@ -14,7 +14,7 @@ from groupqueue.worker.dispatch import batch_leasing
 from groupqueue.worker.dispatch.dispatcher import Dispatcher
 from groupqueue.worker.dispatch.handler_pool import HandlerPool
 from tests.fuzz.inline_worker import drain_queue
-from tests.outbox.test_exactly_once import claim
+from tests.outbox.lease_helpers import claim
 from tests.worker.local_worker import LocalWorker
 
 pytestmark = pytest.mark.usefixtures("default_client")

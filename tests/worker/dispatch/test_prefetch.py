@@ -14,7 +14,7 @@ from groupqueue.worker.call import CallResult
 from groupqueue.worker.dispatch import handler_pool, prefetch
 from groupqueue.worker.dispatch.prefetch import MAX_PREFETCH, Prefetch
 from groupqueue.worker.lease_table import LeaseTable
-from tests.worker.dispatch.test_fetcher import FakeClient, make_dispatcher, queue_calls
+from tests.worker.dispatch.fake_dispatcher import FakeClient, make_dispatcher, queue_calls
 from tests.worker.harness import WorkerHarness
 from tests.worker.traces import TIMEOUT_SECONDS, wait_until
 

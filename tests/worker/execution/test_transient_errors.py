@@ -11,8 +11,9 @@ import pytest
 from django.db import OperationalError
 
 from groupqueue import Delivery, get_queue, handler, publish, registry
-from groupqueue.testing import reset_fake_redis, run_until_empty
+from groupqueue.testing import run_until_empty
 from tests.table_rows import row
+from tests.worker.execution.fake_queue import configure
 
 if TYPE_CHECKING:
     from pytest_django import Settings
@@ -24,15 +25,6 @@ HOUR = 3600
 def no_handlers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Start each test with an empty handler registry."""
     monkeypatch.setattr(registry, "_handlers", {})
-
-
-def configure(settings: Settings, **keys: object) -> None:
-    """Configure a single queue on an empty in-memory Redis."""
-    reset_fake_redis()
-    settings.GROUPQUEUE = {
-        "default": {"CONNECTION": "groupqueue.testing.fake_redis", "ON_EXHAUSTED": "dead_letter"}
-        | keys
-    }
 
 
 def fail_until_exhausted(errors: Iterator[BaseException], **options: Any) -> tuple[str, int, float]:

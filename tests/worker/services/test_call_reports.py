@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import json
-from typing import Any
 
 from groupqueue.core.inspection.worker_status import has_own_timeout
 from groupqueue.worker.services.call_reports import select_running
-from tests.management.conftest import run_cli
 from tests.worker.harness import WorkerHarness
-from tests.worker.services.test_heartbeats import FAST_HEARTBEATS
+from tests.worker.services.heartbeat_helpers import FAST_HEARTBEATS, get_workers
 from tests.worker.traces import wait_until
 
 HANDLERS = """
@@ -41,10 +39,6 @@ async def in_thread(delivery):
 async def timed(deliveries):
     await asyncio.to_thread(block)
 """
-
-
-def get_workers(harness: WorkerHarness) -> list[dict[str, Any]]:
-    return run_cli("workers", "--queue", harness.queue, "--json").document["workers"]
 
 
 def test_every_call_is_reported_with_its_stack(harness: WorkerHarness) -> None:

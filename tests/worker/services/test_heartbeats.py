@@ -12,12 +12,8 @@ import pytest
 from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.queues import get_queue
 from tests.worker.harness import WorkerHarness
+from tests.worker.services.heartbeat_helpers import FAST_HEARTBEATS
 from tests.worker.traces import wait_until
-
-FAST_HEARTBEATS = {
-    "groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS": 0.1,
-    "groupqueue.worker.services.heartbeats.REGISTRY_TTL_MS": 3000,
-}
 
 
 @pytest.mark.long

@@ -10,7 +10,7 @@ import pytest
 from groupqueue import get_queue
 from tests.worker.harness import Worker, WorkerHarness
 from tests.worker.lifecycle.scenario import Scenario
-from tests.worker.test_charging import ALWAYS, lose_host
+from tests.worker.lost_hosts import ALWAYS, lose_host
 from tests.worker.traces import wait_until
 
 RESERVATION = "groupqueue.worker.blame.BASE_RESERVATION_SECONDS"

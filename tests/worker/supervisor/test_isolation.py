@@ -9,7 +9,7 @@ import pytest
 from groupqueue import get_queue
 from tests.worker.harness import WorkerHarness
 from tests.worker.lifecycle.scenario import GRACE, Scenario
-from tests.worker.test_charging import ALWAYS, lose_host
+from tests.worker.lost_hosts import ALWAYS, lose_host
 from tests.worker.traces import wait_until
 
 PARKED = "groupqueue.worker.dispatch.crash_isolation.PARKED_SECONDS"

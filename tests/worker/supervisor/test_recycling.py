@@ -17,7 +17,7 @@ from groupqueue.worker.supervisor.child_process import ChildProcess
 from groupqueue.worker.supervisor.health import Health
 from groupqueue.worker.supervisor.recycler import Recycler
 from tests.worker.harness import WorkerHarness
-from tests.worker.supervisor.test_probes import HttpWorker
+from tests.worker.supervisor.http_worker import HttpWorker
 
 LEAKING = """
 from prometheus_client import Counter, Gauge, values

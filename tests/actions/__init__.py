@@ -1,0 +1,1 @@
+"""Tests for operator actions, mostly through the commands."""

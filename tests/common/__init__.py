@@ -1,0 +1,1 @@
+"""Tests for the helpers that know nothing about queues."""

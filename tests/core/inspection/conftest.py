@@ -1,0 +1,3 @@
+"""Fixtures for the tests of queries."""
+
+from tests.management.conftest import helper  # noqa: F401 - a fixture

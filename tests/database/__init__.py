@@ -1,0 +1,1 @@
+"""Tests for timeouts and recovery of database connections."""

@@ -1,0 +1,1 @@
+"""Tests for rules that apply to the whole package."""

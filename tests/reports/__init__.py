@@ -1,0 +1,1 @@
+"""Tests for what the admin and the commands read about a queue."""

@@ -1,0 +1,1 @@
+"""Tests for the test suite itself, its dependencies and its CI jobs."""
