@@ -13,7 +13,7 @@ from groupqueue.core.message_validation import validate_topic
 from groupqueue.core.operations.bulk_jobs import JobKind
 from groupqueue.handlers import get_handler
 from groupqueue.queues import Queue
-from groupqueue.reports.problems.wording import describe_older_workers
+from groupqueue.reports.older_workers import describe_older_workers
 
 
 def pause(context: ActionContext, topic: str) -> ActionResult:

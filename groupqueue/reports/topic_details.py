@@ -36,8 +36,8 @@ from groupqueue.handlers.task_descriptions import TaskDescription
 from groupqueue.queues import PartialQueue
 from groupqueue.registry import tasks as task_registry
 from groupqueue.reports.declared_tasks import find_task
+from groupqueue.reports.older_workers import describe_older_workers
 from groupqueue.reports.problems.wording import (
-    describe_older_workers,
     describe_paused,
     describe_unhandled,
 )

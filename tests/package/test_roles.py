@@ -231,7 +231,7 @@ assert get_queue().dead_letters().total
     assert set(within(read_imports(site), "django")) <= {"django.core.cache.backends.locmem"}
     shared = {"actions", "actions.base"}  # The two commands share their base.
     assert set(within(worker.own_modules, *PAGES)) <= shared
-    for_output = {"reports.declared_tasks", "reports.glossary"}
+    for_output = {"reports", "reports.declared_tasks", "reports.glossary"}
     assert set(within(supervisor.own_modules, *PAGES)) <= shared | for_output
     # The run can't reach every late import, so read the source too.
     late = {target for name in worker.own_modules for target in find_late_imports(name)}

@@ -36,7 +36,7 @@ from groupqueue.admin.payload_display import call_cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.error_summary import MAX_GROUPS_FOR_PAGES
 from groupqueue.core.inspection.halted_group_finder import HaltFilter
-from groupqueue.reports.problems.wording import describe_older_workers
+from groupqueue.reports.older_workers import describe_older_workers
 from groupqueue.reports.topic_details import (
     PERIODS,
     TopicDetails,

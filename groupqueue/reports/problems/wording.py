@@ -12,8 +12,7 @@ from groupqueue.core.command_lines import format_command_line, format_short_comm
 from groupqueue.core.display_names import abbreviate_group, abbreviate_ungrouped
 from groupqueue.core.inspection.snapshot import Snapshot, UnhandledTopic
 from groupqueue.core.inspection.snoozes import SnoozeSummary
-from groupqueue.core.inspection.topic_pauses import WORKER_FIELD, PausedTopic
-from groupqueue.core.inspection.worker_status import is_unresponsive
+from groupqueue.core.inspection.topic_pauses import PausedTopic
 from groupqueue.core.text_formatting import printable, truncate
 from groupqueue.reports.declared_tasks import is_declared_task
 
@@ -41,16 +40,6 @@ def describe_unhandled(topic: UnhandledTopic) -> str:
         "time": format_time(topic.since),
         "count": format_count(topic.groups),
     }
-
-
-def describe_older_workers(snapshot: Snapshot) -> str:
-    """Return a warning if any running workers ignore the pauses of topics, or else ""."""
-    live_workers = [worker for worker in snapshot.workers if not is_unresponsive(worker)]
-    # A worker that honours pauses includes this field in its heartbeats.
-    older_workers = [worker for worker in live_workers if WORKER_FIELD not in worker.fields]
-    if not older_workers:
-        return ""
-    return _("Workers that are too old to honour a topic's pause: %s.") % len(older_workers)
 
 
 def describe_paused(pause: PausedTopic) -> str:

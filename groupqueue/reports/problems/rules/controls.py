@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from django.utils.translation import gettext as _
 
 from groupqueue.core.inspection.snapshot import Snapshot
+from groupqueue.reports.older_workers import describe_older_workers
 from groupqueue.reports.problems.base import Problem
 from groupqueue.reports.problems.wording import (
-    describe_older_workers,
     describe_paused,
     describe_stopped,
     format_command,
