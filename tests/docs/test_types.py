@@ -60,7 +60,7 @@ def test_examples_pass_mypy(tmp_path: Path) -> None:
     # This shows that the tasks' types are known.
     (tmp_path / "control.py").write_text(
         "from typing import assert_type\n"
-        "from page_tasks.shop.tasks import ship\n"
+        "from page_docs_how_to_tasks.shop.tasks import ship\n"
         "assert_type(ship.apply(order_id=17).errors[-1].message, str)\n"
     )
 
