@@ -64,9 +64,9 @@ class InboxRecord(_Model):
     """When the message was last known to be in Redis, in epoch milliseconds."""
     # These have no default, so that older workers can insert rows without them.
     ending = models.CharField(max_length=16, null=True)  # noqa: DJ001
-    """Either "declined" or "cancelled", if the call has ended for good without its writes."""
+    """Why the message has ended without its writes: "declined", "cancelled" or "superseded"."""
     error = models.BinaryField(null=True)
-    """The encoded error of a call that has an `ending`."""
+    """The encoded error of a call that was declined or cancelled."""
 
     class Meta:
         constraints = (

@@ -67,6 +67,11 @@ def withdraw(amount: int) -> None:
     book(-amount)
 
 
+@task(once=True, coalesce=True, on_error={NoFunds: "fail"})
+def ungrouped_withdraw(amount: int) -> None:
+    book(-amount)
+
+
 @task(**OPTIONS, result_retention=0)
 def forgetful_transfer(amount: int) -> None:
     book(amount)
@@ -136,6 +141,30 @@ def test_superseded_calls_stay_declined(run_twice: Any) -> None:
 
     assert (calls, read_notes()) == (["book -100", "book 100"], [100])
     assert [withdraw.get_result(result.id).status for result in results] == ["FAILED", "FAILED"]
+
+
+def test_equal_calls_stay_declined(run_twice: Any) -> None:
+    results = [ungrouped_withdraw.enqueue(100), ungrouped_withdraw.enqueue(100)]
+
+    run_twice()
+
+    assert calls == ["book -100"]
+    assert {ungrouped_withdraw.get_result(result.id).status for result in results} == {"FAILED"}
+
+
+@pytest.mark.parametrize("job", [withdraw, ungrouped_withdraw], ids=["named", "generated"])
+def test_committed_call_does_not_take_a_later_calls_outcome(snapshots: Snapshots, job: Any) -> None:
+    book(100)
+    committed = job.enqueue(100)
+    saved = snapshots.save()
+    run_until_empty()
+    snapshots.restore(saved)  # As if its worker had died before the settlement.
+    declined = job.enqueue(100)
+
+    run_until_empty()
+
+    statuses = [job.get_result(result.id).status for result in (committed, declined)]
+    assert (statuses, read_notes()) == (["SUCCESSFUL", "FAILED"], [100, -100])
 
 
 @pytest.mark.parametrize("across_groups", [False, True])

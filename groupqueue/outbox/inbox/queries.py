@@ -39,6 +39,7 @@ from groupqueue.outbox.sql import to_array
 MAX_ROWS_PER_QUERY = 1000
 MAX_FENCE_STEP_MS = 60_000
 
+_SUPERSEDED = "superseded"
 _FENCES = HandledMessages._meta.db_table
 _RECORDS = InboxRecord._meta.db_table
 _INSERT_FENCES = (
@@ -97,8 +98,8 @@ class Ending(NamedTuple):
     outcome: Literal["declined", "cancelled"]
     error: bytes
     """The result of `encode_error`."""
-    message_ids: Sequence[str] = ()
-    """When it is written, the ids of the call's message and of those that it has superseded."""
+    superseded_ids: Sequence[str] = ()
+    """When it is written, the messages that the call has superseded."""
 
 
 class _FenceWrite(NamedTuple):
@@ -190,26 +191,28 @@ def record(
         raise IntegrityError("another worker handled a message in this group at the same time")
 
 
-def record_ending(using: str, queue: str, ending: Ending) -> None:
-    """Add an ending to records, in the transaction that has called `record`."""
-    for chunk in chunked(list(ending.message_ids), MAX_ROWS_PER_QUERY):
+def record_ending(using: str, delivery: Delivery, ending: Ending) -> None:
+    """Add an ending to a message's record, in the transaction that has called `record`."""
+    queue_key = queries.get_queue_key(delivery.queue)
+    for chunk in chunked([delivery.id, *ending.superseded_ids], MAX_ROWS_PER_QUERY):
         condition, values = sql.is_in(using, "message_id", chunk)
         query = f"UPDATE {sql.scan(using, InboxRecord, 'gq_inbox_message')}"
         sql.execute(
             using,
-            f"{query} SET ending = %s, error = %s WHERE queue_key = %s AND {condition}",
-            [ending.outcome, ending.error, queries.get_queue_key(queue), *values],
+            f"{query} SET ending = %s, error = %s WHERE queue_key = %s AND {condition}"
+            " AND (message_id = %s OR ending = %s)",  # Another may have run before it was replaced.
+            [ending.outcome, ending.error, queue_key, *values, delivery.id, _SUPERSEDED],
         )
 
 
 def read_endings(using: str, queue: str, message_ids: Collection[str]) -> dict[str, Ending]:
-    """Return the endings of those recorded messages that haven't succeeded, by id."""
+    """Return the endings of those recorded messages that were declined or cancelled, by id."""
     condition, values = sql.is_in(using, "message_id", message_ids)
     query = (
         f"SELECT message_id, ending, error FROM {sql.scan(using, InboxRecord, 'gq_inbox_message')}"
-        f" WHERE queue_key = %s AND {condition} AND ending IS NOT NULL"
+        f" WHERE queue_key = %s AND {condition} AND ending <> %s"
     )
-    rows = sql.select(using, query, [queries.get_queue_key(queue), *values])
+    rows = sql.select(using, query, [queries.get_queue_key(queue), *values, _SUPERSEDED])
     return {message_id: Ending(outcome, bytes(error)) for message_id, outcome, error in rows}
 
 
@@ -242,6 +245,7 @@ def record_superseded(using: str, delivery: Delivery, message_ids: Collection[st
     fields = {
         "queue_key": queries.get_queue_key(delivery.queue),
         "group_name": _group_bytes(delivery),
+        "ending": _SUPERSEDED,
     }
     for chunk in chunked(list(message_ids), MAX_ROWS_PER_QUERY):
         records = [
@@ -254,6 +258,13 @@ def record_superseded(using: str, delivery: Delivery, message_ids: Collection[st
 def has_record(using: str, queue: str, message_id: str) -> bool:
     """Return whether a `once` handler has committed, declined or cancelled a message."""
     return bool(sql.select(using, *_select_records(using, queue, [message_id])))
+
+
+def has_any_run(using: str, queue: str, message_ids: Collection[str]) -> bool:
+    """Return whether any of these messages has a record of a call of its own."""
+    query, values = _select_records(using, queue, message_ids)
+    query += " AND (ending IS NULL OR ending <> %s) LIMIT 1"
+    return bool(sql.select(using, query, [*values, _SUPERSEDED]))
 
 
 def refresh(using: str, queue: str, message_ids: Collection[str]) -> None:

@@ -81,13 +81,8 @@ def _run_round(
 def _build_first_request(owned: OwnedLease, handler: Handler[Any]) -> Survivor:
     """Return a request that keeps the head and reads the first candidates."""
     head = owned.deliveries[0]
-    tracks_ids = (
-        bool(handler.once)
-        # Otherwise a failover could lose the survivor for good, and the older messages must run.
-        and owned.source.queue.durable
-        # The tasks in a generated group are equal, so their order doesn't matter.
-        and not is_generated(head.group)
-    )
+    # Without DURABLE, a failover could lose the survivor for good, and the older messages must run.
+    tracks_ids = bool(handler.once) and owned.source.queue.durable
     survivor = Survivor(
         owned.lease._replace(rest=()),
         position=0,
@@ -158,8 +153,10 @@ def _build_next_request(
     head = owned.lease
     config = owned.source.queue
     newest = head.of(matching[-1])  # The same lease, with that message as its head.
-    if handler.once and config.outbox and _may_have_committed(config, handler.once, newest):
-        return None
+    if handler.once and config.outbox:
+        replaced_ids = [head.id, *(message.id for message in matching[:-1])]
+        if _may_have_committed(config, handler.once, newest, replaced_ids):
+            return None
 
     # The newest message inherits the head's crashes, because it probably crashes for the same
     # reason. It stays below the limit, so that it always gets one delivery.
@@ -189,18 +186,24 @@ def _record_superseded(owned: OwnedLease, handler: Handler[Any], ids: Sequence[s
     return True
 
 
-def _may_have_committed(config: conf.QueueConfig, using: str, lease: Lease) -> bool:
-    """Return whether `once` may skip a message. If so, it must not replace other messages.
+def _may_have_committed(
+    config: conf.QueueConfig, using: str, lease: Lease, replaced_ids: Sequence[str]
+) -> bool:
+    """Return whether `once` may skip a survivor, or has run a message that it would replace.
 
     For example, A has run, B is published, and after a data loss the outbox resends A behind B. If
     A replaced B and was then skipped, no call would see B's changes. If A's first call is still
     running, `verifies_lease` in `call_once` keeps that call from committing.
+
+    Nor may B replace A after A has committed, or A would report B's outcome instead of its own.
     """
     from groupqueue.worker.execution import inbox  # noqa: PLC0415 - needs the outbox app
 
     delivery = Delivery(lease, config.codec.decode(lease.payload), config.name)
     try:
-        return inbox.is_committed(using, delivery) is not False  # None means unknown.
+        if inbox.is_committed(using, delivery) is not False:  # None means unknown.
+            return True
+        return inbox.has_any_run(using, config.name, replaced_ids)
     except Exception:  # The head's own call reports that the database is unavailable.
         return True
 

@@ -207,7 +207,7 @@ def _attempt(  # noqa: PLR0917
                 inbox_queries.record(using, new, state.fences, idle_seconds)
                 is_recorded = True
                 if ending:
-                    inbox_queries.record_ending(using, new[0].queue, ending)
+                    inbox_queries.record_ending(using, new[0], ending)
                 if verifies_lease:
                     _verify_lease(deliveries[0])
                 # Check again, because the insert may have waited for another transaction.

@@ -146,6 +146,12 @@ def is_committed(using: str, delivery: Delivery) -> bool | None:
         return inbox_queries.probe(using, delivery)
 
 
+def has_any_run(using: str, queue: str, message_ids: Sequence[str]) -> bool:
+    """Return whether any of these messages has committed, or was declined or cancelled."""
+    with autocommit(using):
+        return inbox_queries.has_any_run(using, queue, message_ids)
+
+
 def read_ending(using: str, delivery: Delivery) -> inbox_queries.Ending | None:
     """Return the ending of a message for which `is_committed` is true, or None if it succeeded."""
     with autocommit(using):
@@ -163,7 +169,7 @@ def _write_ending(
         stored = stored._replace(traceback="", message="")
     encoded = encode_error(stored, delivery.topic, call.queue.codec)
     # The superseded messages share the ending, and `read_inbox` has given them records.
-    message_ids = [delivery.id, *call.leases[0].superseded_ids]
+    ending = inbox_queries.Ending(outcome, encoded, call.leases[0].superseded_ids)
     has_run = call_once(
         lambda _: True,
         delivery,
@@ -171,7 +177,7 @@ def _write_ending(
         has_lease=partial(_has_lease, call),
         idle_seconds=_get_idle_seconds(call),
         verifies_lease=_must_verify_lease(call),
-        ending=inbox_queries.Ending(outcome, encoded, message_ids),
+        ending=ending,
     )
     return bool(has_run)
 
