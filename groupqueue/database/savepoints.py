@@ -33,11 +33,18 @@ class Savepoints:
 
     def __init__(self) -> None:
         self._connections = find_transactions()
+        self._earlier_states = {
+            connection.alias: (connection.autocommit, len(connection.atomic_blocks))
+            for connection in connections.all(initialized_only=True)
+            if connection.connection is not None
+        }
         self._stack = contextlib.ExitStack()
         self._rolled_back: list[str] = []
+        self._left_open: list[str] = []
 
     def __enter__(self) -> Self:
         with contextlib.ExitStack() as stack:
+            stack.callback(self._end_new_transactions)
             for connection in self._connections:
                 savepoint = _savepoint if connection.in_atomic_block else _manual_savepoint
                 stack.enter_context(_keep_open(connection))
@@ -51,6 +58,11 @@ class Savepoints:
     def release(self) -> None:
         """End the savepoints early, and raise an error if any writes have been undone."""
         self._stack.close()
+        if self._left_open:
+            raise TransactionManagementError(
+                f"the call left a transaction open on database {self._left_open[0]!r}, so its"
+                " writes were rolled back"
+            )
         for connection in self._connections:
             if not can_commit(connection):
                 raise TransactionManagementError(
@@ -70,6 +82,23 @@ class Savepoints:
         A savepoint is no protection against a closed connection, or a deadlock on MySQL.
         """
         return all(map(can_commit, self._connections))
+
+    def _end_new_transactions(self) -> None:
+        """Roll back what the call has left open, or the caller's later writes would join it."""
+        for connection in connections.all(initialized_only=True):
+            if connection.connection is None:
+                continue
+            default = (connection.settings_dict["AUTOCOMMIT"], 0)
+            had_autocommit, depth = self._earlier_states.get(connection.alias, default)
+            if len(connection.atomic_blocks) > depth:
+                # A suspended generator may still exit its block, so this can't be repaired.
+                self._left_open.append(connection.alias)
+                self._connections.append(connection)
+                connection.set_rollback(True)
+            elif had_autocommit and not connection.autocommit:
+                self._left_open.append(connection.alias)
+                connection.rollback()
+                connection.set_autocommit(True)
 
 
 def find_transactions() -> list[BaseDatabaseWrapper]:

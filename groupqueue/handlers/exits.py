@@ -184,6 +184,8 @@ def _get_signal_handlers() -> set[CodeType]:
     codes = set()
     for handler in os_signals.get_handlers():
         function = handler.func if isinstance(handler, functools.partial) else handler
+        if not inspect.isroutine(function):
+            function = type(function).__call__
         if isinstance(code := getattr(function, "__code__", None), CodeType):
             codes.add(code)
     return codes

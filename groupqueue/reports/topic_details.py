@@ -37,10 +37,7 @@ from groupqueue.queues import PartialQueue
 from groupqueue.registry import tasks as task_registry
 from groupqueue.reports.declared_tasks import find_task
 from groupqueue.reports.older_workers import describe_older_workers
-from groupqueue.reports.problems.wording import (
-    describe_paused,
-    describe_unhandled,
-)
+from groupqueue.reports.problems import wording
 
 PERIODS = {"hour": 60, "day": 24 * 60}
 """The length in minutes of each period that is summarized."""
@@ -197,10 +194,10 @@ def describe_topic(details: TopicDetails) -> Iterator[str]:
     """Yield the reasons why a topic isn't being delivered, and other caveats."""
     snapshot = details.snapshot
     for pause in details.pauses:
-        yield f"{capfirst(describe_paused(pause))}."
+        yield f"{capfirst(wording.describe_paused(pause))}."
     for unhandled in snapshot.unhandled:
         if unhandled.topic == details.name:
-            yield f"{capfirst(describe_unhandled(unhandled))}."
+            yield f"{capfirst(wording.describe_unhandled(unhandled))}."
     if details.pauses:
         warning = describe_older_workers(snapshot)
         if warning:

@@ -259,7 +259,7 @@ class _InlineWorker:
                 raise failure.error
         if is_lost:
             raise TransactionManagementError(
-                "a signal receiver or a middleware broke the transaction around run_until_empty()"
+                "a receiver, hook or middleware broke the transaction around run_until_empty()"
             )
 
     def _run(self, flow: calls.Flow[T]) -> T:

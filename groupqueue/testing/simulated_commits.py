@@ -13,6 +13,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from groupqueue.conf import get_config
 from groupqueue.core.messages import Envelope
+from groupqueue.database.savepoints import Savepoints
 from groupqueue.outbox.backlog import get_outbox_databases
 from groupqueue.publishing import transactions
 from groupqueue.transport.connections import get_transport
@@ -79,14 +80,15 @@ def run_commit_hooks() -> Iterator[None]:
     ]
     yield
     for connection, count in hook_counts:
-        hooks = cast(list[Any], connection.run_on_commit)
-        while len(hooks) > count:
-            _, hook, is_robust = hooks.pop(count)
-            try:
+        while len(connection.run_on_commit) > count:  # A rollback replaces the list.
+            _, hook, is_robust = cast(list[Any], connection.run_on_commit).pop(count)
+            if not is_robust:
                 hook()
+                continue
+            try:
+                with Savepoints():  # Its error is hidden, so it mustn't break the transaction.
+                    hook()
             except Exception:
-                if not is_robust:
-                    raise
                 log.exception("Commit hook failed", extra={"action": "commit_hook_failed"})
 
 

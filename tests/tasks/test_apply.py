@@ -268,6 +268,11 @@ def raise_on_signal(*_: object) -> None:
     raise TimeoutError
 
 
+class RaisingHandler:
+    def __call__(self, *_: object) -> None:
+        raise TimeoutError
+
+
 @pytest.fixture
 def _restore_sigterm() -> Iterator[None]:
     previous = signal.getsignal(signal.SIGTERM)
@@ -283,6 +288,7 @@ def _restore_sigterm() -> Iterator[None]:
         (exit_on_signal, "send()", SystemExit),
         (functools.partial(lambda *_: sys.exit(3), "first"), "send()", SystemExit),
         (raise_on_signal, "send()", TimeoutError),
+        (RaisingHandler(), "send()", TimeoutError),
         (signal.SIG_IGN, "install(); send()", SystemExit),
         (exit_on_signal, "try: send()\n finally: raise ValueError", ValueError),
         (signal.default_int_handler, "try: send()\n except BaseException: exit(1)", SystemExit),
@@ -389,3 +395,49 @@ def test_loss_of_the_callers_transaction_is_raised(define: Define, settings: Any
 
     with transaction.atomic(), pytest.raises(transaction.TransactionManagementError, match="ended"):
         run_with(way, job, settings)
+
+
+@pytest.mark.usefixtures("default_client")
+@pytest.mark.django_db(transaction=True)
+@each_way
+@pytest.mark.parametrize("raises", [False, True])
+def test_transaction_that_is_left_open_is_rolled_back(
+    define: Define, settings: Any, way: str, *, raises: bool
+) -> None:
+    def work() -> None:
+        transaction.set_autocommit(False)
+        Group.objects.create(name="task")
+        assert not raises
+
+    job = define("@task(max_attempts=1)\ndef job(): work()", work=work).job
+
+    assert run_with(way, job, settings).status == "FAILED"
+    assert transaction.get_autocommit()
+    assert not Group.objects.exists()
+
+
+@pytest.mark.django_db(transaction=True)
+def test_atomic_block_that_is_left_open_is_raised(define: Define) -> None:
+    block = transaction.atomic()
+    job = define("@task\ndef job(): block.__enter__()", block=block).job
+
+    with pytest.raises(transaction.TransactionManagementError, match="left a transaction open"):
+        job.apply()
+
+    block.__exit__(None, None, None)
+
+
+@pytest.mark.usefixtures("default_client")
+@pytest.mark.django_db
+def test_error_of_a_robust_hook_spares_the_test_case(define: Define, settings: Any) -> None:
+    def hook() -> None:
+        Group.objects.bulk_create([Group(name="same"), Group(name="same")])
+
+    def work() -> None:
+        Group.objects.create(name="task")
+        transaction.on_commit(hook, robust=True)
+
+    job = define("@task\ndef job(): work()", work=work).job
+
+    assert run_with("run_until_empty", job, settings).status == "SUCCESSFUL"
+    assert Group.objects.get().name == "task"
