@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import shlex
-
-from groupqueue.common.manage_command import get_program, get_project_options
+from groupqueue.common.manage_command import get_program, get_project_options, quote_argument
 
 
 def format_command_line(queue: str, subcommand: str, name: str = "", *arguments: str) -> str:
@@ -24,16 +22,9 @@ def format_short_command(queue: str, subcommand: str, name: str = "", *arguments
     """Format a command like `format_command_line`, but from "group_queues" onwards."""
     words = ["group_queues", subcommand]
     if queue != "default":
-        words.append(f"--queue={shlex.quote(queue)}")
+        words.append(f"--queue={quote_argument(queue)}")
     if name.startswith("-"):
         words.append("--")
     if name:
-        words += map(quote_name, (name, *arguments))
+        words += map(quote_argument, (name, *arguments))
     return " ".join(words)
-
-
-def quote_name(name: str) -> str:
-    """Quote a name for a shell, or return a placeholder if it can't be pasted."""
-    # An escaped name would be a different name, and a backtick would seem to end the command.
-    can_be_pasted = name.isprintable() and "`" not in name
-    return shlex.quote(name) if can_be_pasted else "NAME"

@@ -1,6 +1,6 @@
 """Tell a worker's terminal which work is blocked, and which command continues it.
 
-A group is *blocked* if it is halted or paused, or if its first message is waiting for a retry.
+Here, a group also counts as blocked while its first message is waiting for a retry.
 """
 
 from __future__ import annotations
@@ -74,14 +74,17 @@ class BlockedWorkReporter:
         self._is_closed = True
 
     def _run(self) -> None:
+        watchers = self._watchers
         while True:
-            for watcher in self._watchers:
+            for watcher in watchers:
                 # The worker's processes report an unavailable server.
                 with contextlib.suppress(GroupQueueError), suppress_tracing():
                     for notice in watcher.read():
                         if not self._is_closed:
                             self._write(notice)
-            if not self._keep_watching or self._is_stopping.wait(POLL_SECONDS):
+            if not self._keep_watching:  # A server may come up after the worker.
+                watchers = [watcher for watcher in watchers if not watcher.has_read]
+            if not watchers or self._is_stopping.wait(POLL_SECONDS):
                 return
 
 
@@ -90,7 +93,7 @@ class QueueWatcher:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._has_read = False
+        self.has_read = False
         self._waiting: dict[tuple[str, ...], int] = {}
         """How many messages or groups were last seen waiting for each obstacle."""
 
@@ -104,17 +107,18 @@ class QueueWatcher:
 
         notices = list(self._check_controls(snapshot))
         # A call that waits behind a retry is worth mentioning sooner than the retry itself.
-        min_seconds = POLL_SECONDS if self._has_read else LONG_RETRY_SECONDS
+        min_seconds = POLL_SECONDS if self.has_read else LONG_RETRY_SECONDS
         due_after = snapshot.taken_at + datetime.timedelta(seconds=min_seconds)
         retrying = [view for view in snapshot.parked if _is_retried_after(view, due_after)]
-        blocked = [*snapshot.held, *retrying]
+        # Each failed message of a concurrent group has a view, and one command retries them all.
+        blocked = {(view.state, view.group): view for view in (*snapshot.held, *retrying)}
         for state in ("halted", "paused", "parked"):
-            views = [view for view in blocked if view.state == state]
-            if self._has_read:
+            views = [view for view in blocked.values() if view.state == state]
+            if self.has_read:
                 notices += self._check_joined(queue, snapshot, views)
             else:
                 notices += self._list_groups(snapshot, views)
-        self._has_read = True
+        self.has_read = True
         return notices
 
     def _check_controls(self, snapshot: Snapshot) -> Iterator[Notice]:
@@ -191,16 +195,17 @@ class QueueWatcher:
             text += _format_waiting(view.depth, noun)
             return Notice(text, "To resume it:", self._format_command("resume", view.group))
 
-        is_ungrouped = view.group == view.head_id
+        # The rest of a concurrent group doesn't wait for a message that has failed.
+        is_alone = view.is_started or view.group == view.head_id
         if view.state == "halted":
             age = format_duration((now - (view.held_since or now)).total_seconds())
             text = f"{name} failed {age} ago{error}"
-            text = f"{text} and is halted." if is_ungrouped else f"{group} is halted: {text}."
+            text = f"{text} and is halted." if is_alone else f"{group} is halted: {text}."
             advice = "Fix the cause, then retry it:"
         else:
             delay = format_duration(((view.due_at or now) - now).total_seconds())
             text = f"{name} failed{error} and will be retried in {delay}."
-            text = text if is_ungrouped else f"{group} is blocked: {text}"
+            text = text if is_alone else f"{group} is retrying: {text}"
             advice = "To retry it now:"
         text += _format_waiting(_count_waiting(view), f"later {noun}")
         return Notice(text, advice, self._format_command("retry", view.group))

@@ -6,70 +6,49 @@ without them. Without DEBUG, nothing here is connected.
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Sequence
 from typing import Any
 
-from groupqueue import conf, handlers, signals
+from groupqueue import conf, signals
+from groupqueue.common.manage_command import quote_argument
 from groupqueue.common.time_formats import format_duration
-from groupqueue.core.command_lines import format_command_line, quote_name
+from groupqueue.core.command_lines import format_command_line
 from groupqueue.core.delivery import Delivery
-from groupqueue.core.display_names import TASK_TOPICS, abbreviate_group
 from groupqueue.core.retries import UNLIMITED_ATTEMPTS
 from groupqueue.core.settlements import Settlement
-from groupqueue.core.text_formatting import format_error, printable, truncate
+from groupqueue.core.text_formatting import format_error, truncate
 from groupqueue.core.tracebacks import trim_traceback
 from groupqueue.exceptions import HandlerTimeout, Reject, Retry, UnknownTask
 from groupqueue.handlers import Handler
-from groupqueue.periodic import get_schedules
-from groupqueue.registry import tasks as task_registry
 from groupqueue.worker import console, log_escaping, log_thread
-from groupqueue.worker.call import CallResult, HandlerCall, call_ended
+from groupqueue.worker.attempt_table import NO_VALUE, AttemptTable, create_table
+from groupqueue.worker.call import CallResult, HandlerCall, call_abandoned, call_ended
 from groupqueue.worker.execution.failures import get_retry_seconds
 from groupqueue.worker.logs import describe_halt
 from groupqueue.worker.options import WorkerOptions
 
-# A longer name shifts the rest of its own line.
-MAX_NAME_WIDTH = 40
-GROUP_WIDTH = 14
-OUTCOME_WIDTH = len("succeeded")
-DURATION_WIDTH = len("0.1 ms")
 MAX_ERROR_LENGTH = 200
-_NO_VALUE = "-"
-_COLORS = {
-    "succeeded": "SUCCESS",
-    "failed": "ERROR",
-    "timed out": "ERROR",
-    "halted": "ERROR",
-    "dead": "ERROR",
-}
-"""The names of Django's styles. Every other outcome has that of a warning."""
 
 
 def install(options: WorkerOptions) -> None:
     """Print the lines if this process has the development console. Call this after discovery."""
-    for handler in logging.getLogger("groupqueue").handlers:
-        if isinstance(handler, console.DevelopmentConsole):
-            AttemptLines(handler, options).connect()
+    if table := create_table(options):
+        AttemptLines(table, options).connect()
 
 
 class AttemptLines:
-    """Prints the time, task, group, outcome and duration in columns, followed by any details."""
+    """Prints how each of a worker process's attempts has ended."""
 
-    def __init__(self, output: console.DevelopmentConsole, options: WorkerOptions) -> None:
-        self._output = output
+    def __init__(self, table: AttemptTable, options: WorkerOptions) -> None:
+        self._table = table
         self._is_quiet = not options.verbosity
         self._reloads = options.reload
-        names = {*handlers.registered(), *task_registry.get_paths()}.difference(TASK_TOPICS)
-        self._name_width = min(max(map(len, names), default=0), MAX_NAME_WIDTH)
-        has_several_queues = len(options.queues) > 1
-        self._queue_width = max(map(len, options.queues)) if has_several_queues else 0
-        self._scheduled = {name for queue in options.queues for name in get_schedules(queue)}
 
     def connect(self) -> None:
         """Start printing, in place of the Tasks framework's own lines."""
         call_ended.connect(self._on_call_ended, weak=False)
+        call_abandoned.connect(self._on_call_abandoned, weak=False)
         signals.message_failed.connect(self._on_failed, weak=False)
         signals.message_expired.connect(self._on_expired, weak=False)
         signals.group_halted.connect(self._on_halted, weak=False)
@@ -109,6 +88,12 @@ class AttemptLines:
             self._print_attempt(blamed, "failed", result.seconds, detail, error)
         # Otherwise, the lease was lost or the worker has a bug. Both have a log record.
 
+    def _on_call_abandoned(self, call: HandlerCall, seconds: float, **_: object) -> None:
+        # There is no "of 3", because only a message that caused its timeout can reach the limit.
+        log_thread.call(
+            lambda: self._print_attempt(call.deliveries, "timed out", seconds, "retrying now")
+        )
+
     def _on_failed(
         self,
         sender: Handler[Any],
@@ -141,7 +126,7 @@ class AttemptLines:
             return
         first = deliveries[0]
         groups = {delivery.group for delivery in deliveries}
-        group = self._label_group(first.group, first.id, first.name)
+        group = self._table.label_group(first.group, first.id, first.name)
         if len(groups) > 1:
             group = f"({len(groups)} groups)"
         if len(deliveries) > 1:
@@ -149,18 +134,18 @@ class AttemptLines:
         traceback = _get_new_traceback(error, first.name)
         if error is not None and not traceback:
             detail = ": ".join(filter(None, [detail, _summarize(format_error(error))]))
-        duration = format_duration(max(seconds, 0.0001), milliseconds=True)
-        detail = f"{duration:>{DURATION_WIDTH}}  {detail}"
-        line = self._format_line(first.queue, first.name, group, outcome, detail)
-        self._output.write(line, traceback=traceback)
+        line = self._table.format_line(
+            first.queue, first.name, group, outcome, detail, seconds=seconds
+        )
+        self._table.output.write(line, traceback=traceback)
 
     # Messages that won't run again ----------------------------------------------------------
 
     def _on_expired(self, message_id: str, group: str, queue: str, **_: object) -> None:
         if not self._is_quiet:
-            label = self._label_group(group, message_id, "")
-            line = self._format_line(queue, _NO_VALUE, label, "expired", f"id {message_id}")
-            log_thread.call(lambda: self._output.write(line))
+            label = self._table.label_group(group, message_id, "")
+            line = self._table.format_line(queue, NO_VALUE, label, "expired", f"id {message_id}")
+            log_thread.call(lambda: self._table.output.write(line))
 
     def _on_halted(self, **fields: Any) -> None:
         command = format_command_line(fields["queue"], "retry", fields["group"])
@@ -168,7 +153,7 @@ class AttemptLines:
 
     def _on_dead(self, **fields: Any) -> None:
         group = fields["group"]
-        command = format_command_line(fields["queue"], f"redrive --group={quote_name(group)}")
+        command = format_command_line(fields["queue"], f"redrive --group={quote_argument(group)}")
         advice = "Moved to the dead letters. To run the group's dead letters again:"
         if group == fields["message_id"]:
             advice = "Moved to the dead letters. Fix the cause, then run it again:"
@@ -192,8 +177,8 @@ class AttemptLines:
         exception: BaseException | None,
         **_: object,
     ) -> None:
-        name = delivery.name if delivery else _NO_VALUE
-        label = self._label_group(group, message_id, name)
+        name = delivery.name if delivery else NO_VALUE
+        label = self._table.label_group(group, message_id, name)
         notes = [command] if command else []
         if command and not self._reloads:
             notes.append("If you edit the code, restart the worker first, or use --reload.")
@@ -205,32 +190,8 @@ class AttemptLines:
             detail = _summarize(error or reason)
             notes.insert(0, advice)
             traceback = _get_new_traceback(exception, name)
-        line = self._format_line(queue, name, label, outcome, detail)
-        log_thread.call(lambda: self._output.write(line, *notes, traceback=traceback))
-
-    # Columns --------------------------------------------------------------------------------
-
-    def _format_line(self, queue: str, name: str, group: str, outcome: str, detail: str) -> str:
-        color = getattr(self._output.colors, _COLORS.get(outcome, "WARNING"))
-        columns = [
-            printable(name).ljust(self._name_width),
-            printable(group).ljust(GROUP_WIDTH),
-            color(outcome) + " " * (OUTCOME_WIDTH - len(outcome)),
-            printable(detail),
-        ]
-        if self._queue_width:
-            columns.insert(0, queue.ljust(self._queue_width))
-        return "  ".join(columns).rstrip()
-
-    def _label_group(self, group: str, message_id: str, name: str) -> str:
-        """Return a group's name, or what stands for it if the project didn't choose it."""
-        if group == message_id:
-            return _NO_VALUE
-        if group == name and name in self._scheduled:
-            return "(scheduled)"
-        label = abbreviate_group(group, name)
-        function = name.rpartition(".")[2]
-        return label if label == group else label.removeprefix(f"{function} ")
+        line = self._table.format_line(queue, name, label, outcome, detail)
+        log_thread.call(lambda: self._table.output.write(line, *notes, traceback=traceback))
 
 
 def _count_failures(

@@ -22,6 +22,9 @@ if TYPE_CHECKING:
 
 call_ended = Signal()
 """For internal use. Sent with the `call` and its `result`, before the result is settled."""
+call_abandoned = Signal()
+"""For internal use. Sent with a `call` and its `seconds` if the process exits after the call has
+timed out, and no message is known to be the cause."""
 
 
 class CallResult(NamedTuple):

@@ -30,10 +30,11 @@ INDENT = " " * len("12:00:00  ")
 """Aligns a line with the text after `format_clock`."""
 
 _FRAME = re.compile(r'^[ |]+File ".*", line \d+.*$', re.MULTILINE)
-# `attempt_lines` reports these events instead.
+# The lines of `attempt_table` report these events instead.
 _REPLACED_ACTIONS = frozenset(
     {
         "batch_split",
+        "calls_crashed",
         "group_halted",
         "message_dead",
         "message_declined",
@@ -79,13 +80,14 @@ class ConsoleFormatter(logging.Formatter):
         brief.exc_text = None
         line = super().format(brief)
         summary = printable(format_error(error))
-        if summary in line:  # Add nothing, because the line may end with a command.
+        # Add nothing if the line has the error, because it may end with a command.
+        if summary in line or getattr(record, "action", "") == "handler_overdue":
             return line
         return f"{line}. Error: {summary} (traceback shown earlier)"
 
 
 class DevelopmentConsole(logging.StreamHandler):  # type: ignore[type-arg]
-    """The default console while DEBUG is on, which `attempt_lines` writes to as well."""
+    """The default console while DEBUG is on, which `attempt_table`'s lines go to as well."""
 
     def __init__(self, colors: Style, *, is_verbose: bool) -> None:
         super().__init__()

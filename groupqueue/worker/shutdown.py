@@ -29,7 +29,7 @@ from groupqueue.core import calls
 from groupqueue.core.settlements import Settlement
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker import blame, log_thread, timeouts
-from groupqueue.worker.call import HandlerCall
+from groupqueue.worker.call import HandlerCall, call_abandoned
 from groupqueue.worker.dispatch.dispatcher import Dispatcher
 from groupqueue.worker.execution.database_connections import has_manual_commits
 from groupqueue.worker.execution.session_termination import SessionTerminator
@@ -223,6 +223,7 @@ class Shutdown:
             duration_seconds=seconds,
             retry_seconds=0.0,
         )
+        self._signal_thread.send_signal(call_abandoned, None, call=call, seconds=seconds)
 
     def _leave_leases(
         self, has_crashed: Callable[[OwnedLease], bool], causes: Sequence[HandlerCall]

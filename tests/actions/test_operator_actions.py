@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 
-from groupqueue import publish
+from groupqueue import get_queue, publish
 from groupqueue.core.calls import Settlement
+from groupqueue.transport.connections import get_transport
 from tests.management.conftest import QueueHelper, Terminal, run_cli, type_input
 
 pytestmark = pytest.mark.quick
@@ -193,6 +194,24 @@ def test_redrive_moves_only_dead_letters_with_the_given_entry_ids(helper: QueueH
 
     assert (result.code, result.document["letters"]) == (0, 2)
     assert helper.waiting("group") == [1, 3]
+    assert helper.queue.dead_letters().total == 1
+
+
+def test_command_that_redrive_suggests_applies_to_the_same_queue(
+    helper: QueueHelper, settings: Any
+) -> None:
+    settings.GROUPQUEUE = settings.GROUPQUEUE | {"mail": settings.GROUPQUEUE["default"]}
+    helper.dead_letter("other")
+    transport = get_transport("mail")
+    for group in ("a", "b"):
+        publish("note", 1, group=group, queue="mail", on_commit=False)
+        transport.settle(Settlement.dead(transport.claim("worker", 60), "why", "KeyError"))
+
+    output = run_cli("redrive", "--queue=mail", "--group=a").stdout
+
+    suggestion = output.split("`")[1].partition("group_queues ")[2]
+    assert run_cli(*suggestion.split(), "--yes").code == 0
+    assert get_queue("mail").dead_letters().total == 0
     assert helper.queue.dead_letters().total == 1
 
 

@@ -4,12 +4,19 @@ from __future__ import annotations
 
 import os
 import shlex
+import subprocess
 import sys
 
 import pytest
 
+from groupqueue.common import manage_command
 from groupqueue.core.command_lines import format_command_line
 from groupqueue.management.commands.group_queues import Command
+
+
+@pytest.fixture(autouse=True)
+def _posix_shell(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(manage_command, "HAS_POSIX_SHELL", True)
 
 
 @pytest.mark.parametrize("queue", ["default", "mail"])
@@ -22,9 +29,33 @@ def test_command_is_parsed_as_intended(queue: str, group: str) -> None:
     assert (options.queue or "default", options.group, options.id) == (queue, group, "an id")
 
 
-@pytest.mark.parametrize("group", ["a\nb", "\x1b[2J", "a`b"])
-def test_name_that_cannot_be_pasted_is_replaced(group: str) -> None:
-    assert format_command_line("default", "retry", group).endswith(" retry NAME")
+@pytest.mark.skipif(sys.platform == "win32", reason="needs bash")
+@pytest.mark.parametrize("group", ["a\n1", "\x1b[2J", "a`b`'\\$(x)!", "山田\u3000太郎"])
+def test_unprintable_name_can_be_pasted(group: str) -> None:
+    argument = format_command_line("default", "retry", group).partition(" retry ")[2]
+
+    assert argument.isprintable()
+    assert "`" not in argument
+    assert subprocess.check_output(["bash", "-c", f"printf %s {argument}"]) == group.encode()
+
+
+@pytest.mark.parametrize(
+    ("has_posix_shell", "group", "expected"),
+    [
+        (True, "a\0b", "NAME"),
+        pytest.param(True, "\ud800", "NAME", id="surrogate"),
+        (False, "order:17", "order:17"),
+        (False, "Ada's mail", '"Ada\'s mail"'),
+        (False, "@a,b&c\\d", '"@a,b&c\\d"'),
+        *((False, group, "NAME") for group in ('a"b', "$x", "%PATH%", "a`b", "a\\", "a\nb")),
+    ],
+)
+def test_name_is_quoted_for_the_system_or_replaced(
+    group: str, expected: str, monkeypatch: pytest.MonkeyPatch, *, has_posix_shell: bool
+) -> None:
+    monkeypatch.setattr(manage_command, "HAS_POSIX_SHELL", has_posix_shell)
+
+    assert format_command_line("default", "retry", group).endswith(f" retry {expected}")
 
 
 @pytest.mark.parametrize(

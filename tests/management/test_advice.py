@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 
@@ -287,3 +288,13 @@ def test_outcomes_have_the_words_of_the_admin_except_in_json(helper: QueueHelper
     assert "succeeded 1" in run_cli("stats").stdout
     [run] = run_cli("runs", "--outcome", "handled", "--json").document["runs"]
     assert run["outcome"] == "handled"
+
+
+def test_find_suggests_searching_the_runs_of_the_same_queue(
+    helper: QueueHelper, settings: Any
+) -> None:
+    settings.GROUPQUEUE = settings.GROUPQUEUE | {"mail": settings.GROUPQUEUE["default"]}
+
+    result = run_cli("find", "ada", "--payloads", "--queue=mail")
+
+    assert "group_queues runs TEXT --queue=mail" in result.stdout

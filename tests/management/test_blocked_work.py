@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import threading
 from typing import Any
+from unittest import mock
 
 import pytest
 
-from groupqueue import get_queue, publish
+from groupqueue import Outgoing, get_queue, publish, publish_many
+from groupqueue.core.calls import Settlement
 from groupqueue.exceptions import ServerUnavailable
+from groupqueue.management import blocked_work
 from groupqueue.management.blocked_work import MAX_LISTED, BlockedWorkReporter, Notice, QueueWatcher
+from tests.management.conftest import QueueHelper
 from tests.worker.harness import WorkerHarness
 
 
@@ -58,6 +62,37 @@ def test_many_groups_are_counted(harness: WorkerHarness) -> None:
     assert len(notices) == MAX_LISTED + 1
     assert "g7" in first.text
     assert last.text == "7 more groups are paused."
+
+
+@pytest.mark.parametrize("is_halted", [False, True])
+def test_concurrent_group_is_reported_once_and_not_as_blocked(
+    helper: QueueHelper, *, is_halted: bool
+) -> None:
+    publish_many([Outgoing("note", number, group="limited", width=2) for number in range(3)])
+    for lease in (helper.claim(), helper.claim()):
+        if is_halted:
+            helper.transport.settle(Settlement.halt(lease, "max_attempts", "KeyError"))
+        else:
+            helper.transport.nack(lease, 3600, error="KeyError")
+
+    [notice] = QueueWatcher("default").read()
+
+    assert "Group" not in notice.text
+    assert notice.command.endswith("retry limited")
+
+
+def test_report_waits_for_a_server_that_starts_late(
+    harness: WorkerHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    get_queue(harness.queue).pause("g")
+    connect = mock.Mock(side_effect=[ServerUnavailable("down"), get_queue(harness.queue)])
+    monkeypatch.setattr(blocked_work, "get_queue", connect)
+    monkeypatch.setattr(blocked_work, "POLL_SECONDS", 0.001)
+    written: list[Notice] = []
+
+    BlockedWorkReporter([harness.queue], written.append, keep_watching=False)._run()
+
+    assert get_subcommands(written) == ["resume"]
 
 
 def test_slow_or_failing_read_holds_nothing_up(monkeypatch: pytest.MonkeyPatch) -> None:

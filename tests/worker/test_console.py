@@ -86,7 +86,30 @@ def order_paid(delivery):
         check()
 """
 MORE_HANDLERS = """# shop/handlers.py, at the end
+import os, time
+from django.conf import settings
 from groupqueue import Delivery
+
+def is_first_call(name):
+    path = settings.BASE_DIR / name
+    is_first = not path.exists()
+    path.touch()
+    return is_first
+
+@handler("crash")
+def crash(delivery):
+    if is_first_call("crashed"):
+        os._exit(3)
+
+@handler("slow.rows", batch=10, timeout=0.5)
+def slow_rows(deliveries):
+    if is_first_call("hung"):
+        time.sleep(3600)
+
+@handler("bad.rows", batch=10, max_attempts=1)
+def bad_rows(deliveries):
+    if len(deliveries) > 1:
+        raise ValueError("too many")
 
 @handler("rows", batch=10)
 def rows(deliveries): ...
@@ -238,16 +261,18 @@ def test_call_that_joins_blocked_work_is_explained(site: Site) -> None:
 
     worker.wait_for_printed("shop.tasks.ship is waiting. Group order-1 is halted")
     worker.wait_for_printed("shop.tasks.ship is waiting. Group order-2 is paused")
-    worker.wait_for_printed("shop.tasks.ship is waiting. Group order-3 is blocked")
+    worker.wait_for_printed("shop.tasks.ship is waiting. Group order-3 is retrying")
     assert worker.stop().printed.count("is waiting") == 3
 
 
-def test_batches_cancellations_and_invalid_payloads_have_lines(site: Site) -> None:
+def test_less_common_outcomes_have_lines(site: Site) -> None:
     site.create()
     site.project.write(Block("python", MORE_HANDLERS))
     site.call(
         "stop.enqueue(); publish('count', 'many', group='typed');"
-        " [publish('rows', number, group='batch') for number in range(3)]"
+        " [publish('rows', number, group='batch') for number in range(3)];"
+        " [publish('bad.rows', number, group='split') for number in range(2)];"
+        " publish('rows', 0, group='late', expires_in=0.001)"
     )
 
     log = site.burst("default").log
@@ -256,6 +281,28 @@ def test_batches_cancellations_and_invalid_payloads_have_lines(site: Site) -> No
     assert re.search(r"rows +batch +succeeded .* 3 messages", log)
     assert re.search(r"count +typed +halted .*int", log)
     assert COMMAND.findall(log) == ["python -m django group_queues retry typed"]
+    assert re.search(r"split +failed .* 2 messages, retrying in smaller batches", log)
+    assert find_outcomes(log, "split")[1:] == [("rows", "succeeded")] * 2
+    assert find_outcomes(log, "late") == [("-", "expired")]
+
+
+@pytest.mark.long
+def test_attempts_that_end_their_process_have_lines(site: Site) -> None:
+    site.create()
+    site.project.write(Block("python", MORE_HANDLERS))
+    site.call(
+        "publish('crash', 0, group='exit');"
+        " [publish('slow.rows', number, group='batch') for number in range(2)]"
+    )
+
+    worker = site.start("default")
+    worker.wait_for_logged("exit            succeeded")
+    worker.wait_for_logged("batch           succeeded")
+    log = worker.stop().log
+
+    assert find_outcomes(log, "exit") == [("crash", "crashed"), ("crash", "succeeded")]
+    assert find_outcomes(log, "batch")[:2] == [("rows", "timed out"), ("rows", "succeeded")]
+    assert "ended while running" not in log
 
 
 def test_without_debug_only_failures_are_logged(site: Site) -> None:

@@ -10,6 +10,7 @@ from groupqueue import conf
 from groupqueue.common.compat import with_old_keys
 from groupqueue.common.time_formats import format_time
 from groupqueue.core import json_output
+from groupqueue.core.command_lines import format_command_line
 from groupqueue.core.inspection.dead_letter_errors import DeadLetterSummary, summarize_dead_letters
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.inspection.error_summary import (
@@ -40,7 +41,6 @@ from groupqueue.reports.payload_finder import SOURCES, search_payloads
 from groupqueue.reports.payload_visibility import get_visible_data
 from groupqueue.reports.topic_details import find_topics
 
-_RUNS_HINT = "To search the arguments of finished tasks, use `group_queues runs TEXT`."
 _LOCATIONS = {"head": "first in its group", "started": "running"}
 _MESSAGE_COLUMNS = ("message", "group", "state", "position")
 _MATCH_COLUMNS = ("message", "group", NAME_COLUMN, "state", "entry", "payload")
@@ -66,10 +66,11 @@ def find(queue: Queue, options: Options) -> Output:
     if details:
         state = output.state_label(details.state)
         rows.append(message_cells(details.id, details.group, details.name, state))
+    runs_command = format_command_line(queue.name, "runs --name TEXT")
     parts = [
         output.table(("id", "group", NAME_COLUMN, "state"), rows),
         output.table((NAME_COLUMN,), [(printable(name),) for name in topics]),
-        "To list their runs, use `group_queues runs --name TEXT`." if topics else "",
+        f"To list their runs, use `{runs_command}`." if topics else "",
         group_table(result.groups, datetime.datetime.now(datetime.UTC), empty=""),
         output.table(_MESSAGE_COLUMNS, list(map(_message_row, result.messages))),
         ""
@@ -211,7 +212,9 @@ def _find_in_payloads(queue: Queue, options: Options) -> Output:
     ]
     hint = result.cursor and f"To continue, repeat the command with --cursor {result.cursor}"
     error = "No matches found so far." if result.cursor else "No matches found in these messages."
-    lines = (output.table(_MATCH_COLUMNS, rows), result.summary, _RUNS_HINT, hint)
+    runs_command = format_command_line(queue.name, "runs TEXT")
+    runs_hint = f"To search the arguments of finished tasks, use `{runs_command}`."
+    lines = (output.table(_MATCH_COLUMNS, rows), result.summary, runs_hint, hint)
     return Output(
         document={
             "matches": [

@@ -21,6 +21,7 @@ from groupqueue.actions import (
 )
 from groupqueue.actions.base import ActionContext, ActionResult
 from groupqueue.core.calls.common import MAX_LISTED_PER_CALL
+from groupqueue.core.command_lines import format_command_line
 from groupqueue.core.inspection.dead_letter_ids import NO_ENTRY
 from groupqueue.core.inspection.topic_messages import read_unfinished
 from groupqueue.core.operations.groups import count_purgeable
@@ -161,8 +162,9 @@ def _redrive(context: ActionContext, options: Options) -> ActionResult:
     result = bulk.redrive(context, selection, to_tail=to_tail, per_second=per_second)
     for key, option in (("upto", "cutoff"), ("until", "until")):
         if cutoff := result.data.get(key):
+            command = format_command_line(context.queue.name, f"drop --{option} {cutoff}")
             hint = (
-                f"To delete the remaining dead letters, run `drop --{option} {cutoff}`."
+                f"To delete the queue's remaining dead letters, run `{command}`."
                 " If a redriven message fails again, that command will not delete it."
             )
             return replace(result, text=f"{result.text}\n{hint}")

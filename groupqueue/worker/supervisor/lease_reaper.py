@@ -28,6 +28,7 @@ from groupqueue.exceptions import GroupQueueError
 from groupqueue.transport.connections import new_transport
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker import blame, timeouts
+from groupqueue.worker.attempt_table import AttemptTable
 from groupqueue.worker.background_threads import ThreadGroup
 from groupqueue.worker.execution import session_termination
 from groupqueue.worker.interruptions import ForcedExit, Interruption, LeaseId, build_lease
@@ -44,8 +45,9 @@ RENEW_AFTER_SECONDS = 0.1
 class Reaper:
     """Cleans up after worker processes without blocking the supervisor."""
 
-    def __init__(self, queues: Sequence[str]) -> None:
+    def __init__(self, queues: Sequence[str], table: AttemptTable | None = None) -> None:
         self._queues = queues
+        self._table = table
         self._threads = ThreadGroup()
 
     def reap(self, child: ChildProcess) -> None:
@@ -53,6 +55,8 @@ class Reaper:
         process = _DeadProcess(child)
         worker_id = process.worker_id
         self._log_running(worker_id, process.crashed)
+        if self._table:
+            process.print_attempts(self._table)
         for queue_index, queue in enumerate(self._queues):
             # The process only lists the queues that have more shards than their SHARDS setting.
             count = child.status.shard_counts.get(queue) or conf.get_config(queue).shards.setting
@@ -162,6 +166,17 @@ class _DeadProcess:
 
         crashed_ids = set(self._exit.crashed) if self._exit else set()
         self.crashed = [entry for entry in self._entries if _get_lease_id(entry) in crashed_ids]
+
+    def print_attempts(self, table: AttemptTable) -> None:
+        """Print the lines that neither the process nor a message's next delivery prints."""
+        for hang in self._hangs:
+            if not hang.is_cause:
+                table.print_entry(hang.entry, "timed out", "retrying now")
+        if self._exit and self._exit.is_timeout:
+            return
+        for entry in self.crashed:
+            if entry.activity is not Activity.RAN:
+                table.print_entry(entry, "crashed", "its process died")
 
     def end_work(self) -> None:
         """End the subprocesses, and then the SQL statements, since subprocesses may send more."""

@@ -31,6 +31,7 @@ from groupqueue.common.system import system
 from groupqueue.periodic import describe_schedules
 from groupqueue.registry.middleware import get_automatic_middleware
 from groupqueue.worker import blame, log_thread
+from groupqueue.worker.attempt_table import create_table
 from groupqueue.worker.exit_codes import (
     EXIT_CONFIGURATION,
     EXIT_TIMEOUT,
@@ -107,7 +108,7 @@ class Supervisor:
         self.health = Health(self._children)
         self._recycler = Recycler(self._children, start=self._start, send=self._send)
         self._summary = Summary()
-        self._reaper = Reaper(options.queues)
+        self._reaper = Reaper(options.queues, create_table(options))
         self._isolation = Isolation(
             self._children, options, self._reaper, start=self._start, send=self._send
         )

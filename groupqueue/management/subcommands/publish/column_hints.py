@@ -6,10 +6,10 @@ import contextlib
 import itertools
 import json
 import re
-import shlex
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
+from groupqueue.common.manage_command import quote_argument
 from groupqueue.core.payload_types import PayloadConverter, PayloadMismatch
 from groupqueue.core.text_formatting import printable
 from groupqueue.management.subcommands.publish.readers import InputRecord
@@ -27,7 +27,7 @@ def suggest_as_json(
             columns += _find_json_columns(record.payload, read_payload, as_json)
     if not columns:
         return []
-    options = " ".join(f"--as-json {shlex.quote(column)}" for column in dict.fromkeys(columns))
+    options = " ".join(f"--as-json {quote_argument(column)}" for column in dict.fromkeys(columns))
     return [printable(f"CSV cells are strings, but the handler needs other types. Add {options}")]
 
 

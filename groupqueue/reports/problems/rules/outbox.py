@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from django.utils.translation import gettext as _
 
+from groupqueue.common.manage_command import quote_argument
 from groupqueue.conf import QueueConfig
 from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.outbox.backlog import Backlog
@@ -102,7 +102,7 @@ def _check_kept_rows(
     queue: str, status: KeptStatus, snapshot: Snapshot | None
 ) -> Iterator[Problem]:
     fields = {"database": format_name(status.using), "count": format_count(status.rows)}
-    database = f"--database={shlex.quote(status.using)}"
+    database = f"--database={quote_argument(status.using)}"
     commands = {
         "adopt": format_command(queue, f"kept-rows adopt {database}"),
         "discard": format_command(queue, f"kept-rows discard {database}"),

@@ -1,0 +1,69 @@
+"""Tests for the development console's lines that are too slow to provoke in a real worker."""
+
+from __future__ import annotations
+
+import io
+import logging
+import time
+import traceback
+import uuid
+from unittest import mock
+
+import pytest
+from django.core.management.color import no_style
+
+from groupqueue.exceptions import HandlerTimeout
+from groupqueue.worker import timeouts
+from groupqueue.worker.attempt_table import AttemptTable
+from groupqueue.worker.console import DevelopmentConsole
+from groupqueue.worker.options import WorkerOptions
+from groupqueue.worker.scoreboard import Activity, Entry
+from groupqueue.worker.supervisor import lease_reaper
+from groupqueue.worker.supervisor.child_process import ChildProcess, Hang
+
+
+@pytest.fixture
+def console() -> DevelopmentConsole:
+    console = DevelopmentConsole(no_style(), is_verbose=False)
+    console.setStream(io.StringIO())
+    return console
+
+
+def make_entry(group: str, token: int) -> Entry:
+    now = time.monotonic()
+    return Entry(token, 0, 0, "id", group.encode(), now, now, token, "topic", Activity.RUNNING)
+
+
+def test_killed_process_has_lines_for_the_timeouts_that_are_not_blamed(
+    console: DevelopmentConsole,
+) -> None:
+    options = WorkerOptions(queues=("default",))
+    blamed, suspect, _bystander = entries = [make_entry(name, ord(name)) for name in "abc"]
+    child = ChildProcess(0, options, scoreboard=mock.Mock(read_all=lambda: entries))
+    error = HandlerTimeout("too slow")
+    child.hangs = [Hang(blamed, error, is_cause=True), Hang(suspect, error, is_cause=False)]
+
+    lease_reaper._DeadProcess(child).print_attempts(AttemptTable(console, options))
+
+    [line] = console.stream.getvalue().splitlines()
+    assert line.split()[1:5] == ["topic", "b", "timed", "out"]
+
+
+def test_repeated_timeout_names_its_error_once(console: DevelopmentConsole) -> None:
+    frames = [traceback.FrameSummary(f"{uuid.uuid4()}.py", 1, "hang")]
+    error = timeouts.describe([make_entry("a", 1)], frames)
+    record = logging.makeLogRecord(
+        {
+            "name": "groupqueue.worker",
+            "levelno": logging.ERROR,
+            "action": "handler_overdue",
+            "msg": f"Task {error}",
+            "exc_info": (HandlerTimeout, error, None),
+            "exc_text": "".join(traceback.format_exception(error)),
+        }
+    )
+
+    first, second = console.format(record), console.format(record)
+
+    assert "Stack" in first
+    assert second == first.partition("\n")[0]
