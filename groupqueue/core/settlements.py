@@ -281,7 +281,7 @@ def format_details(topic: str, traceback: str, project_frame: str = "") -> str:
     frame = traceback.rfind('  File "')
     if frame >= 0 and len(traceback) - frame > MAX_TRACEBACK_CHARACTERS:
         traceback = traceback[: frame + MAX_TRACEBACK_CHARACTERS // 2] + "…"
-    if project_frame:
+    if project_frame and not traceback.startswith(f"{project_frame}\n", max(frame, 0)):
         # The scripts of every release take the origin from the last frame in the text.
         traceback += f"\nThe project's innermost frame:\n{project_frame}\n"
     return f"{label}\n{traceback[-MAX_TRACEBACK_CHARACTERS:]}".encode(errors="replace").decode()

@@ -21,10 +21,21 @@ pytestmark = [
 ]
 
 LIBRARY = """
+    import functools
+
     def fetch(depth):
         if depth:
             return fetch(depth - 1)
         raise LookupError("x" * 5000)
+
+    def wrap_errors(function):
+        @functools.wraps(function)
+        def wrapper(*args):
+            try:
+                return function(*args)
+            except Exception as error:
+                raise RuntimeError("gave up") from error
+        return wrapper
 """
 # A second package of the project. The tests expect these line numbers.
 LEDGER = """\
@@ -58,6 +69,17 @@ TASKS = """\
 
     @handler("store.paid", **OPTIONS)
     def paid(delivery): post(delivery.payload)
+
+    from vendor_client import wrap_errors
+
+    @task(**OPTIONS)
+    @wrap_errors
+    def refund(bug): post(bug)
+
+    @task(**OPTIONS)
+    def audit():
+        try: post("shallow")
+        except LookupError as error: raise ExceptionGroup("", [error, ValueError()]) from None
 """
 
 
@@ -118,3 +140,21 @@ def test_origins_of_exception_groups_and_handlers(store: ModuleType) -> None:
         "ExceptionGroup at store_ledger/entries.py:5",
         "LookupError at store_ledger/entries.py:6",
     ]
+
+
+def test_errors_that_a_library_wraps_have_the_origins_of_their_causes(store: ModuleType) -> None:
+    store.refund.enqueue("shallow")
+    store.refund.enqueue("own")
+
+    assert get_origins() == [
+        "RuntimeError at store_ledger/entries.py:5",
+        "RuntimeError at store_ledger/entries.py:8",
+    ]
+
+
+def test_origin_is_in_the_project_if_a_library_has_the_last_printed_frame(
+    store: ModuleType,
+) -> None:
+    store.audit.enqueue()
+
+    assert get_origins() == ["ExceptionGroup at store_app/tasks.py:31"]

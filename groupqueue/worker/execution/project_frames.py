@@ -12,10 +12,11 @@ import re
 from functools import lru_cache
 from pathlib import Path
 from traceback import walk_tb
+from types import FrameType
 from typing import Any
 
 from groupqueue.core.display_names import split_label
-from groupqueue.core.exception_chains import get_members, get_traceback
+from groupqueue.core.exception_chains import get_members, get_traceback, walk
 from groupqueue.handlers import Handler
 
 _GROUPQUEUE = str(Path(__file__).parents[2]) + os.sep
@@ -26,20 +27,23 @@ _RECORDED_PACKAGE = re.compile(r"^(\w+)(?:/[^,\n]*)?\.py,", re.MULTILINE)
 
 
 def find_project_frame(error: BaseException, handler: Handler[Any]) -> str:
-    """Return the project's innermost frame, as a line of a traceback.
+    """Return the project's innermost frame, as a line of a traceback, or "" if there is none."""
+    package = _get_package(handler)
+    # If a library's decorator wraps the handler's errors, only the cause has the project's frames.
+    for related in walk(error, with_context=True):
+        for frame, line in reversed(_list_frames(related)):
+            code = frame.f_code
+            if _is_project_file(code.co_filename, package):
+                return f'  File "{code.co_filename}", line {line}, in {code.co_name}'
+    return ""
 
-    Return "" if there is no such frame, or if it is the traceback's last frame anyway.
-    """
+
+def _list_frames(error: BaseException) -> list[tuple[FrameType, int]]:
     frames = list(walk_tb(get_traceback(error)))
     while members := get_members(error):  # A group's traceback ends with that of its last member.
         error = members[-1]
         frames += walk_tb(get_traceback(error))
-    package = _get_package(handler)
-    for depth, (frame, line) in enumerate(reversed(frames)):
-        code = frame.f_code
-        if _is_project_file(code.co_filename, package):
-            return f'  File "{code.co_filename}", line {line}, in {code.co_name}' if depth else ""
-    return ""
+    return frames
 
 
 def _get_package(handler: Handler[Any]) -> str:
