@@ -78,7 +78,7 @@ test-all: $(DEV) ## Run all tests on every server and transport
 test-long: ## Run the longest tests, including the extended ones that CI leaves out
 	@$(MAKE) --no-print-directory test MARKS=long
 
-test-browser: $(BROWSER) ## Test the admin in Chromium (GROUPQUEUE_TEST_ALL=1 for a large site)
+test-browser: $(BROWSER) ## Test the admin in Chromium (GROUPQUEUE_TEST_ALL=1 for a large site and all themes)
 	sh scripts/chromium
 	$(RUN) -m pytest -m browser tests/browser
 

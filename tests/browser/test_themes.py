@@ -9,11 +9,14 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Locator, Page, expect
 
+from support.servers import ALL
 from tests.browser.conftest import SignIn
 from tests.browser.site import Site, open_site
 
 pytestmark = pytest.mark.browser
 
+# Grappelli restyles the most, so it is the theme that every change is tested with.
+THEMES = ("grappelli", "jazzmin", "unfold") if ALL else ("grappelli",)
 CHARGE = "tests.browser.shop.orders.charge"
 PAGES = {"Group order-17": "group/?group=order-17", f"Task {CHARGE}": f"topic/?topic={CHARGE}"}
 # Return the labels of the buttons that are cut off, or that another element partly covers.
@@ -73,9 +76,7 @@ def assert_unobstructed(container: Locator) -> None:
     assert buttons.evaluate_all(FIND_OBSTRUCTED) == []
 
 
-@pytest.mark.parametrize(
-    "site", [f"SHOP_THEME={theme}" for theme in ("grappelli", "jazzmin", "unfold")], indirect=True
-)
+@pytest.mark.parametrize("site", [f"SHOP_THEME={theme}" for theme in THEMES], indirect=True)
 def test_theme_shows_the_heading_and_each_button_gets_its_click(
     site: Site, sign_in: SignIn
 ) -> None:
