@@ -2,28 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from itertools import pairwise
-
 from django.utils.translation import gettext as _
 
 from groupqueue.admin.payload_display import call_cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.command_lines import format_short_command
-from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.inspection.stored_messages import StoredMessage
 
 
-def find_next_call(
-    group: GroupView, messages: Sequence[StoredMessage], message_id: str, context: PageContext
-) -> str:
-    """Return the call that follows a message on a page of its group, or "" if it isn't known."""
-    if group.width or group.is_started:  # A concurrent group's messages don't wait for each other.
-        return ""
-    for message, following in pairwise(messages):
-        if message.id == message_id:
-            return call_cell(following, context).text
-    return ""
+def format_next_call(message: StoredMessage | None, context: PageContext) -> str:
+    """Return a message as a call, with the arguments that the user may see, or "" for None."""
+    return call_cell(message, context).text if message else ""
 
 
 def describe_continuation(next_call: str = "") -> str:

@@ -336,7 +336,10 @@ def _run_once(action: AdminAction, context: ActionContext, form: ActionForm) -> 
     """Run an action, unless its form was already submitted and a repeat would have an effect."""
     can_be_recognized = bool(form.get_text("request"))  # The pages of earlier releases lack this.
     if not action.is_idempotent and can_be_recognized and is_repeated(context, form.data):
-        text = _("This form was already submitted, so the action was not repeated.")
+        text = _(
+            "This form was already submitted, so the action was not repeated. It may have failed"
+            " the first time: if it isn't in the audit log, choose it again on this page."
+        )
         return ActionResult("repeated", text)
     return action.run(context, form)
 

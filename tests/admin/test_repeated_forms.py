@@ -97,6 +97,20 @@ def test_corrected_form_is_not_a_repeat(manager: Client, helper: QueueHelper) ->
     assert REPEATED in submit(manager, form, delay="2h")
 
 
+def test_repeat_of_a_failed_form_does_not_claim_success(
+    manager: Client, helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    handler("report", every="365d")(lambda delivery: None)
+    form = find_form(manager, "periodic", "run-now")
+    with monkeypatch.context() as patch:
+        patch.setattr(registry, "_handlers", {})
+        assert "has no schedule" in submit(manager, form)
+
+    assert "may have failed" in submit(manager, form)
+    submit(manager, find_form(manager, "periodic", "run-now"))
+    assert helper.queue.peek("report").depth == 1
+
+
 def test_retry_of_a_claim_is_not_a_repeat(helper: QueueHelper) -> None:
     claims = [calls.operations.claim_request(helper.queue.prefix, "r", n) for n in (7, 7, 8, 7)]
 

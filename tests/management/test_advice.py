@@ -221,6 +221,14 @@ def test_prompt_and_output_name_the_next_message(
     assert following not in run_cli(*subcommand, ids[position], "--yes").stdout
 
 
+def test_prompt_names_no_next_message_in_a_concurrent_group(
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ids = [publish("note", number, group="group", width=2) for number in range(3)]
+
+    assert "starting with" not in read_prompt(monkeypatch, "cancel", ids[1])
+
+
 def test_prompt_says_that_a_paused_group_stays_paused(
     helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
 ) -> None:

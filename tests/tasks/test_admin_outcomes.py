@@ -99,6 +99,23 @@ def test_dialogs_of_a_running_task_name_the_next_one_without_hidden_arguments(jo
     assert "The next one is ship(…)." in get_dialog(page, "release")
 
 
+def test_dialogs_that_retry_say_that_later_messages_follow(jobs: Any, admin_client: Client) -> None:
+    charge = jobs.charge.enqueue(17)
+    run_until_empty(raise_errors=False)
+    editor = get_page(admin_client, admin_url("edit"), group="order-17", message=charge.id)
+    [form] = [form for form in editor.forms if form.name() == "edit"]
+    draft = form.fields | {"payload": '{"args": [17, "new"], "kwargs": {}}'}
+    assert "later messages will run" in admin_client.post(form.action, draft).content.decode()
+
+    jobs.charge.enqueue(19)
+    transport = get_transport()
+    lease = transport.claim("worker", visibility=300)
+    assert lease
+    transport.settle(calls.Settlement.retry(lease, 3600, "OSError: full").with_details(CHARGE))
+    page = get_page(admin_client, admin_url("topic"), topic=CHARGE)
+    assert "Later messages will follow" in get_dialog(page, "retry-topic")
+
+
 def test_ungrouped_task_releases_nothing(jobs: Any, admin_client: Client) -> None:
     page = get_page(admin_client, admin_url("message"), id=jobs.notify.enqueue().id)
 
@@ -141,9 +158,9 @@ def test_lists_say_why_runs_were_declined(
     run_until_empty(raise_errors=False)
     client = sign_in("view_groupqueue")
 
-    for name in ("runs", "topic"):
-        page = get_page(client, admin_url(name), topic=CHARGE)
-        [row] = page.tables["runs"]
+    for name, table in (("runs", "runs"), ("topic", "runs"), ("group", "history")):
+        page = get_page(client, admin_url(name), topic=CHARGE, group="order--1")
+        [row] = page.tables[table]
         assert row["Call"].text.endswith(reason)
         assert ("seat 4" in page.html) is (show_errors is True)
 

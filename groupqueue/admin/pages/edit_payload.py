@@ -65,6 +65,7 @@ def _review_blocks(message: edit_payload.EditableMessage, context: PageContext) 
         _button(message, _("Save and retry"), payload=payload, back="group"),
         confirmation=_(
             "The message keeps its id and its position in the group. The old payload is discarded."
+            " If the retry succeeds, the group's later messages will run."
         ),
         fields=[reason_field(context.draft.get("why", ""))],
     )

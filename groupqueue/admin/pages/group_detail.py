@@ -22,7 +22,7 @@ from groupqueue.admin.components import (
     Text,
     numeric,
 )
-from groupqueue.admin.consequences import find_next_call
+from groupqueue.admin.consequences import format_next_call
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import held_reason_cell, state_cell
 from groupqueue.admin.pages.audit_log import related_actions
@@ -40,6 +40,7 @@ from groupqueue.core.messages import SUBGROUP_SEPARATOR
 from groupqueue.core.text_formatting import printable, truncate
 from groupqueue.reports.glossary import REASONS
 from groupqueue.reports.inactive_messages import RelatedMessages, find_related
+from groupqueue.reports.next_message import find_next_message
 
 MESSAGES_PER_PAGE = 20
 MAX_LOOKUP_CALLS = 30
@@ -67,7 +68,8 @@ def get_blocks(context: PageContext) -> list[Block]:
         blocks.append(
             Notice(text=_("Last error: %s") % error.text, title=error.title, style="quiet")
         )
-    next_call = find_next_call(explanation.group, page.messages, failing.group.head_id, context)
+    following = find_next_message(explanation.group, page.messages, failing.group.head_id)
+    next_call = format_next_call(following, context)
     buttons = list(action_buttons(explanation, failing.group, next_call, context))
     blocks.append(Controls(buttons=buttons, links=list(_links(explanation, context))))
     rows = list(_detail_rows(explanation, context.queue_name))

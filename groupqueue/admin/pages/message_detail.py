@@ -45,6 +45,7 @@ from groupqueue.reports.message_details import (
     is_message_id,
 )
 from groupqueue.reports.message_details.base import TaskAttempt
+from groupqueue.reports.next_message import read_next_message
 
 MAX_CALLS = 30
 
@@ -351,13 +352,8 @@ def _permitted_buttons(details: MessageDetails, context: PageContext) -> Iterato
 def _read_next_call(details: MessageDetails, context: PageContext) -> str:
     """Return the call that waits for the message, for the dialogs of actions that release it."""
     can_act = context.permissions.act or context.permissions.act_in_bulk
-    if not (can_act and details.location and details.explanation):
-        return ""
-    group = details.explanation.group
-    if group.depth <= details.location.ahead + 1:
-        return ""
-    page = context.queue.peek(details.group, start=details.location.ahead, limit=2)
-    return consequences.find_next_call(group, page.messages, details.id, context)
+    following = read_next_message(context.queue, details) if can_act else None
+    return consequences.format_next_call(following, context)
 
 
 def _release_button(details: MessageDetails, group: GroupView, next_call: str) -> Button:

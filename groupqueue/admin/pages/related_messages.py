@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from django.utils.translation import gettext as _
 
+from groupqueue import conf
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Column, Notice, Row, Table, numeric
 from groupqueue.admin.formatting import Cell
@@ -15,6 +17,7 @@ from groupqueue.admin.pages.scheduled import scheduled_table
 from groupqueue.admin.payload_display import bare_call_cell, call_cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.codec import Content
+from groupqueue.core.inspection.declined_runs import read_declined
 from groupqueue.core.message_history import History, HistoryEntry
 from groupqueue.outbox.row_inspector import OutboxRow, OutboxUnavailable
 from groupqueue.reports.glossary import OUTCOMES, STATUSES
@@ -93,6 +96,7 @@ def history_table(history: History, context: PageContext) -> Table:
         if history.is_complete
         else _("No record of this group or id in the part of the history that was scanned.")
     )
+    reasons = read_decline_reasons(history.entries, context)
     return Table(
         id="history",
         caption=_("Finished messages"),
@@ -106,10 +110,22 @@ def history_table(history: History, context: PageContext) -> Table:
             numeric(_("Duration")),
             Column(_("Worker")),
         ),
-        rows=[_history_row(entry, context) for entry in history.entries],
+        rows=[_history_row(entry, reasons.get(entry, ""), context) for entry in history.entries],
         note=coverage_note if history.entries else "",
         empty=f"{missing} {coverage_note}",
     )
+
+
+def read_decline_reasons(
+    entries: Sequence[HistoryEntry], context: PageContext
+) -> dict[HistoryEntry, str]:
+    """Return the errors of the declined tasks whose results are still stored."""
+    declined = [entry for entry in entries if entry.outcome == "declined"]
+    if not declined:
+        return {}
+    codec = conf.get_config(context.queue_name).codec
+    found = context.queue.run(read_declined(context.queue.shards, codec, declined))
+    return {entry: item.error for entry, item in zip(declined, found, strict=True) if item}
 
 
 def outcome_cell(entry: HistoryEntry) -> Cell:
@@ -131,7 +147,7 @@ def status_cell(status: str) -> Cell:
     return Cell(str(STATUSES[status]))
 
 
-def _history_row(entry: HistoryEntry, context: PageContext) -> Row:
+def _history_row(entry: HistoryEntry, reason: str, context: PageContext) -> Row:
     message_id = context.message_cell(entry.id, entry.group)
     cells = (
         formatting.timestamp(entry.finished_at),
@@ -142,4 +158,6 @@ def _history_row(entry: HistoryEntry, context: PageContext) -> Row:
         duration_cell(entry),
         formatting.plain(entry.worker),
     )
-    return Row(bare_call_cell(entry.topic, entry.name, context, link=message_id.link), cells)
+    call = bare_call_cell(entry.topic, entry.name, context, link=message_id.link)
+    remarks = [replace(formatting.long_text(reason), link=message_id.link)] if reason else []
+    return Row(call, cells, samples=remarks)

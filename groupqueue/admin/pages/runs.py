@@ -25,11 +25,14 @@ from groupqueue.admin.components import (
 )
 from groupqueue.admin.filter_params import get_nonblank
 from groupqueue.admin.formatting import Cell
-from groupqueue.admin.pages.related_messages import duration_cell, outcome_cell
+from groupqueue.admin.pages.related_messages import (
+    duration_cell,
+    outcome_cell,
+    read_decline_reasons,
+)
 from groupqueue.admin.payload_display import bare_call_cell, call_cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.dead_letter_errors import find_dead_letters
-from groupqueue.core.inspection.declined_runs import read_declined
 from groupqueue.core.inspection.history_scan import HistoryFilter
 from groupqueue.core.message_history import HistoryEntry
 from groupqueue.core.text_formatting import printable
@@ -186,10 +189,7 @@ def _read_errors(runs: Sequence[Run], context: PageContext) -> dict[HistoryEntry
     if failed := [run.entry for run in runs if run.entry.outcome in ("dead", "skipped")]:
         letters = queue.run(find_dead_letters(queue.shards, codec, failed))
         errors = {entry: item.error for entry, item in zip(failed, letters, strict=True) if item}
-    if declined := [run.entry for run in runs if run.entry.outcome == "declined"]:
-        found = queue.run(read_declined(queue.shards, codec, declined))
-        errors |= {entry: item.error for entry, item in zip(declined, found, strict=True) if item}
-    return errors
+    return errors | read_decline_reasons([run.entry for run in runs], context)
 
 
 def _row(run: Run, error: str, context: PageContext) -> Row:

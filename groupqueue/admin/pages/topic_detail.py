@@ -242,8 +242,8 @@ def _buttons(details: TopicDetails) -> Iterator[Button]:
             description=_("Retry all retrying groups of %s now") % name,
             confirmation=_(
                 "Workers will retry these groups without waiting for their backoff, which uses an"
-                " attempt. Halted groups are not included. You can close this page while the job"
-                " runs."
+                " attempt. Later messages will follow once the retries succeed. Halted groups are"
+                " not included. You can close this page while the job runs."
             ),
             fields=[rate_field(), reason_field()],
             hidden=hidden | {"back": "jobs"},

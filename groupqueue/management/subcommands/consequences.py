@@ -10,6 +10,7 @@ from groupqueue.management.output import identifier
 from groupqueue.management.tables import MAX_LOOKUP_CALLS
 from groupqueue.queues import Queue
 from groupqueue.reports.message_details import MessageDetails, find_message
+from groupqueue.reports.next_message import read_next_message
 
 ARGUMENTS_REMAIN = (
     "A task's arguments can stay in its result, until that expires or drop-results deletes it."
@@ -30,14 +31,16 @@ def look_up(queue: Queue, message_id: str, group: str) -> MessageDetails:
 def describe_continuation(queue: Queue, details: MessageDetails) -> str:
     """Say that a group continues without a message, unless nothing can be waiting behind it."""
     is_ungrouped = details.group == details.id
-    is_blocking = details.state in _BLOCKING_STATES or _get_position(details) is not None
+    is_queued = details.location is not None and details.location.kind in ("head", "waiting")
+    is_blocking = details.state in _BLOCKING_STATES or is_queued
     if is_ungrouped or (details.is_complete and not is_blocking):
         return ""
     group = f"group {identifier(details.group)}" if details.group else "its group"
     when = "once it has stopped" if details.state == "running" else "without it"
     text = f"Later messages in {group} will run {when}"
-    if following := _name_following(queue, details):
-        text += f", starting with {following}"
+    if following := read_next_message(queue, details):
+        name = identifier(following.name) or "message"
+        text += f", starting with {name} ({identifier(following.id)})"
     view = details.explanation.group if details.explanation else None
     if view and view.held_since and view.state != "halted":
         return f"{text}. The group stays paused until it is resumed."
@@ -49,22 +52,3 @@ def append_consequence(result: ActionResult, consequence: str) -> ActionResult:
     if not (result.succeeded and consequence):
         return result
     return replace(result, text=f"{result.text}\n{consequence}")
-
-
-def _get_position(details: MessageDetails) -> int | None:
-    """Return a message's index in its group, or None if it isn't in the group's list."""
-    location = details.location
-    return location.ahead if location and location.kind in ("head", "waiting") else None
-
-
-def _name_following(queue: Queue, details: MessageDetails) -> str:
-    position = _get_position(details)
-    if position is None:
-        return ""
-    try:
-        messages = queue.peek(details.group, start=position, limit=2).messages
-    except GroupQueueError:
-        return ""
-    if len(messages) < 2 or messages[0].id != details.id:  # The group may have moved on.
-        return ""
-    return f"{identifier(messages[1].name) or 'message'} ({identifier(messages[1].id)})"

@@ -91,7 +91,8 @@ def _prompt(queue: Queue, options: Options) -> str:
     options["id"], options["digest"] = message.lease.id, message.digest
     revision = edit_payload.revise(queue, message, change)
     question = f"Save the payload and retry message {identifier(options['id'])}?"
-    return "\n".join(filter(None, (revision.diff, revision.warning, question)))
+    consequence = "If the retry succeeds, the group's later messages will run."
+    return "\n".join(filter(None, (revision.diff, revision.warning, consequence, question)))
 
 
 def _add_arguments(parser: CommandParser) -> None:
