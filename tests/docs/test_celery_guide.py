@@ -1,5 +1,6 @@
 """Build a project from the Celery migration guide, and run it with real workers."""
 
+import ast
 from pathlib import Path
 
 import pytest
@@ -54,6 +55,17 @@ def test_stored_schedules_and_eager_settings(shop: Project):
     shop.environment["DJANGO_SETTINGS_MODULE"] = "mysite.settings_for_tests"
 
     assert shop.run_tests() == 13
+
+
+def test_limiting_every_task_keeps_the_timeout_policy(shop: Project):
+    shop.write(*blocks(section(DOCS / "how-to/concurrency.md", "Limiting every task"), "python"))
+
+    output = shop.shell('from mysite.settings import TASKS; print(TASKS["default"]["OPTIONS"])')
+
+    assert ast.literal_eval(output)["TASK_OPTIONS"]["*"] == {
+        "concurrency": 6,
+        "on_error": {"groupqueue.HandlerTimeout": {"max_attempts": 1}},
+    }
 
 
 def test_first_eager_settings_need_no_commit(shop: Project):

@@ -1,5 +1,6 @@
 """Build projects from the guides and recipes, and run tests in them."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,25 @@ GUIDES = [
     and any(Path(block.path or "").match("test_*.py") for block in blocks(page.read_text()))
 ]
 EXAMPLES = Path(__file__).parent / "examples"
+FINAL_TIMEOUT = """# shop/tasks.py
+from groupqueue import HandlerTimeout
+from groupqueue.tasks import task
+from groupqueue.testing import run_until_empty
+
+@task(group="order", {option})
+def charge():
+    raise HandlerTimeout("too slow")
+
+@task(group="order")
+def ship(): ...
+
+def test_ship_waits(db):
+    charge.enqueue()
+    ship.enqueue()
+    result = run_until_empty(advance_parked=True, raise_errors=False)
+    assert [failure.outcome for failure in result.failures] == ["halt"]
+    assert result.processed == 0
+"""
 
 
 def test_guides_are_discovered():
@@ -52,6 +72,16 @@ def test_opening_tasks_work_with_the_production_settings(project: Project):
     (project.directory / "test_guides.py").write_text((EXAMPLES / "guides.py").read_text())
 
     assert project.run_tests() == 11
+
+
+@pytest.mark.timeout(600)
+def test_final_timeout_halts_a_named_group(project: Project):
+    [option] = re.findall(r"final,\s+pass `(.+?)`", (DOCS / "how-to/timeouts.md").read_text())
+    project.create_from_manual()
+    project.write(Block("python", FINAL_TIMEOUT.format(option=option)))
+    (project.directory / "test_timeout.py").write_text("from shop.tasks import test_ship_waits\n")
+
+    assert project.run_tests() == 1
 
 
 @pytest.mark.long
