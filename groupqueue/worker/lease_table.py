@@ -383,9 +383,8 @@ class LeaseTable:
             call.timeout = None
             owned.move(PREPARING)
         if seconds := call.handler.timeout_for(call.queue):
-            self.prepare(
-                owned, seconds
-            )  # This also replaces the call's deadline on the scoreboard.
+            # This also replaces the call's deadline on the scoreboard.
+            self.prepare(owned, seconds)
         else:
             self.scoreboard.write_activity(owned.offset, _SCOREBOARD_PREPARING)
 

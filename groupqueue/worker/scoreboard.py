@@ -123,9 +123,8 @@ class Scoreboard:
             with contextlib.suppress(AttributeError, OSError), open_file() as file:
                 file.truncate(size)
                 scoreboard = cls(file.fileno())
-                scoreboard.fd = os.dup(
-                    scoreboard.fd
-                )  # The original is closed at the end of the block.
+                # The original is closed at the end of the block.
+                scoreboard.fd = os.dup(scoreboard.fd)
                 return scoreboard
         return cls()
 

@@ -417,10 +417,10 @@ def test_relay_without_the_setting_maintains_the_mirror(configure, snapshots) ->
     assert not get_queue().blocked_groups().groups
 
 
-def test_relay_command_restores_controls_first_even_if_a_worker_has_the_role(
+def test_relay_command_restores_controls_first_even_if_a_worker_has_the_lease(
     snapshots, default_client, monkeypatch
 ) -> None:
-    def give_role_away() -> None:
+    def give_lease_away() -> None:
         name = queries.get_database_name("default")
         default_client.set(f"{get_queue().prefix}:relay:{name}", "killed worker")
 
@@ -429,12 +429,12 @@ def test_relay_command_restores_controls_first_even_if_a_worker_has_the_role(
         return send(*arguments)
 
     get_queue().stop()
-    give_role_away()
+    give_lease_away()
     assert run_cli("relay").code == 0
     with unsent():
         publish_range(1)
     snapshots.flush()
-    give_role_away()
+    give_lease_away()
     stops, send = [], KeepingDisposal.send
     monkeypatch.setattr(KeepingDisposal, "send", record_stop)
 

@@ -80,7 +80,7 @@ def measure_results(prefix: str, names: Sequence[str]) -> ScriptCall[Measurement
 
 
 def elect_evictor(prefix: str, worker_id: str, ttl_ms: int) -> ScriptCall[Election]:
-    """Acquire or renew the leader lease for evicting results from the shard's server."""
+    """Acquire or renew the leader lease of the evictor on the shard's server."""
 
     def decode(reply: Reply) -> Election:
         is_elected, now_ms, memory = reply

@@ -92,9 +92,7 @@ class Checker:
         checkpoint = checkpoints.read(rows)
         stored = state.read(rows.using, rows.config.name, [state.PROVENANCE, state.RELAYED_AT])
         provenance = stored.get(state.PROVENANCE)
-        if self._watch.is_loading(
-            provenance
-        ):  # The provenance has vanished, as while a dump is loaded.
+        if self._watch.is_loading(provenance):  # It has vanished, as while a dump is loaded.
             self._warn_of_dump()
             return
         self._has_warned_of_dump = False

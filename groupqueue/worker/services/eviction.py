@@ -48,7 +48,7 @@ PROVIDER_DELAY_SECONDS = 30.0
 
 
 class EvictionInterrupted(Exception):
-    """The worker is stopping, or another worker has the lease for evicting."""
+    """The worker is stopping, or another worker holds the leader lease."""
 
 
 class Shard(NamedTuple):

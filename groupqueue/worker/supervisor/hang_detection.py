@@ -42,7 +42,7 @@ def kill_if_hung(child: ChildProcess) -> None:
     overdue_calls = _find_overdue_calls(active, child.watched_since, now, is_silent=is_silent)
     if not overdue_calls:
         return
-    # The scoreboard has no lock, so an entry may have been half written. Read the scoreboard again:
+    # The scoreboard has no lock, so an entry may have been half written. Read it again:
     # one overdue call whose entries are unchanged is enough to justify the kill.
     if not set(overdue_calls[0]).issubset(scoreboard.read_all()):
         return

@@ -348,10 +348,8 @@ def _determine_exit(child: ChildProcess, entries: Sequence[Entry]) -> ForcedExit
     """Return what a process left behind, from its report or its scoreboard. None if unknown."""
     if child.status.forced_exit is not None:
         return child.status.forced_exit
-    if (
-        child.scoreboard is None or not child.scoreboard.pulsed_at
-    ):  # The process never used the scoreboard.
-        return None
+    if child.scoreboard is None or not child.scoreboard.pulsed_at:
+        return None  # The process never used the scoreboard.
     return _infer_exit(entries, overdue=[hang.entry for hang in child.hangs])
 
 

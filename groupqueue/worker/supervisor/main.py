@@ -326,7 +326,7 @@ class Supervisor:
         startup = {
             "path": import_path(),
             "report_to": spawned.inherited_report,
-            "board": spawned.inherited_scoreboard,
+            "board": spawned.inherited_scoreboard,  # Processes of other releases expect this key.
             "program": asdict(child.entry_point) if child.entry_point else None,
             "schedules": child.options.schedules,
         }
