@@ -21,6 +21,7 @@ from groupqueue.exceptions import GroupQueueError
 from tests.admin.conftest import SignIn, admin_url, control_url, get_page
 from tests.admin.html_parser import Page
 from tests.admin.page_helpers import run_jobs
+from tests.configuration import configure_queue
 from tests.management.conftest import run_cli
 from tests.management.sharded_queue import GROUPS, SHARDS, ShardedQueue
 
@@ -38,10 +39,6 @@ def sharded(
     for number in range(1, COUNT + 1):
         sharded.dead_letter(number % SHARDS, f"{number}-0", error="KeyError: 'secret'")
     return sharded
-
-
-def configure(settings: Any, **options: object) -> None:
-    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | options}
 
 
 def parse(text: str | bytes) -> list[dict[str, Any]]:
@@ -124,7 +121,7 @@ def test_admin_and_command_export_the_same_lines(
 def test_export_is_redacted(
     sharded: ShardedQueue, admin_client: Client, viewer: Client, settings: Any
 ) -> None:
-    configure(settings, SHOW_PAYLOADS=lambda *_: "…", SHOW_ERRORS=False)
+    configure_queue(settings, SHOW_PAYLOADS=lambda *_: "…", SHOW_ERRORS=False)
 
     trusted, untrusted = (
         parse(client.get(admin_url("dead"), EXPORT).getvalue())[0]

@@ -14,6 +14,7 @@ from groupqueue.core import calls
 from groupqueue.testing import fake_redis, reset_fake_redis, run_until_empty
 from tests.admin.conftest import SignIn, admin_url, get_page
 from tests.admin.html_parser import Page
+from tests.configuration import configure_queue
 from tests.management.conftest import run_cli
 
 FIXED = '{"currency": "EUR"}'
@@ -46,10 +47,6 @@ def halt(**options: Any) -> str:
     return message_id
 
 
-def configure(settings: Any, **options: object) -> None:
-    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | options}
-
-
 @pytest.mark.parametrize(
     ("width", "options"), [(None, {"SHARDS": 2}), (2, {"CONNECTION": fake_redis})]
 )
@@ -61,7 +58,7 @@ def test_payload_is_edited_in_place(
     options: dict[str, Any],
 ) -> None:
     reset_fake_redis()
-    configure(settings, **options)
+    configure_queue(settings, **options)
     client = sign_in("edit_payloads", "see_payloads")
     first = halt(width=width, headers={"tenant": "a"})
     second = publish("pay", Payment("EUR"), group="g", on_commit=False)
@@ -115,7 +112,7 @@ def test_editing_requires_both_payload_permissions(admin_client: Client, sign_in
 
 def test_invalid_payloads_are_rejected(settings: Any) -> None:
     halt()
-    configure(settings, MAX_PAYLOAD_BYTES=100)
+    configure_queue(settings, MAX_PAYLOAD_BYTES=100)
     values = ("", "1", "NaN", '"\\ud800"', f'"{"x" * 100}"', '"a", "currency": "b"', "[" * 10**5)
 
     for value in values:
@@ -146,7 +143,7 @@ def test_redacted_payload_cannot_be_edited(settings: Any, admin_client: Client) 
         (lambda _, payload: payload["missing"], "redacted"),
         (lambda _, payload: payload, "ok"),
     ]:
-        configure(settings, SHOW_PAYLOADS=show)
+        configure_queue(settings, SHOW_PAYLOADS=show)
         review = Page(admin_client.post(form.action, form.fields | {"payload": FIXED}))
         assert ("diff" in review.texts) == (outcome == "ok")
         result = run_cli("edit", "g", "--set", "note=x", "--yes", "--json")

@@ -23,11 +23,10 @@ from groupqueue.outbox.models import KeptCheckpoint
 from groupqueue.testing import run_until_empty
 from support.servers import wait_until
 from tests.outbox.inbox_helpers import (
-    SERVERS,
     database,  # noqa: F401 - a fixture
 )
 from tests.table_rows import row
-from tests.worker.databases import Database, SQLite
+from tests.worker.databases import SERVERS, Database, SQLite
 
 pytestmark = [
     pytest.mark.slow,

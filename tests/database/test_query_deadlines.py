@@ -24,8 +24,9 @@ from tests.outbox.silent_connections import (
     proxy,  # noqa: F401 - a fixture
     select_value,
 )
-from tests.outbox.timeout_servers import PGBOUNCER, SERVERS
 from tests.worker.databases import (
+    PGBOUNCER,
+    SERVERS,
     SQLite,
 )
 

@@ -1,4 +1,4 @@
-"""A background sender that a test runs step by step."""
+"""A background sender that a test can hold back, and tasks to send through it."""
 
 from __future__ import annotations
 

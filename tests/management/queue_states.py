@@ -1,4 +1,4 @@
-"""Put a queue into the states that the commands report."""
+"""Orphan and pause a queue's groups, and read its server's clock."""
 
 from __future__ import annotations
 

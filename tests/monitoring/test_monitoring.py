@@ -27,6 +27,7 @@ from groupqueue.transport.connections import get_transport
 from groupqueue.worker.supervisor.health import Health
 from groupqueue.worker.supervisor.process_status import ProcessStatus
 from support.servers import free_port
+from tests.configuration import configure_queue
 from tests.markdown import DOCS
 from tests.monitoring.promtool import PROMTOOL
 
@@ -42,10 +43,6 @@ def _token(settings: Settings, default_client: redis.Redis) -> None:
 def _long_outbox_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(responses, "QUERY_TIMEOUT_SECONDS", 60)
     monkeypatch.setattr(responses, "_queries", {})
-
-
-def configure(settings: Settings, **options: object) -> None:
-    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | options}
 
 
 def scrape(client: Client) -> dict[str, float]:
@@ -100,7 +97,7 @@ def test_stats_include_healthy_and_unreachable_queues(client: Client, settings: 
 
 @pytest.mark.django_db(transaction=True)
 def test_dashboard_and_alerts_only_use_exported_metrics(client: Client, settings: Settings) -> None:
-    configure(settings, OUTBOX=True, SHARDS=2)
+    configure_queue(settings, OUTBOX=True, SHARDS=2)
     publish("note", {}, group="g", on_commit=False)
     transport = get_transport()
     transport.perform(
@@ -163,13 +160,13 @@ def test_metrics_report_queue_state_without_group_labels(
 def test_outbox_metrics_are_exported_while_redis_is_down(
     client: Client, settings: Settings
 ) -> None:
-    configure(settings, OUTBOX=True, MAX_GROUP_DEPTH=1)
+    configure_queue(settings, OUTBOX=True, MAX_GROUP_DEPTH=1)
     for number in range(3):
         publish("note", number, group="full")
     publish("note", 1, group="one", dedup_key="key")
     publish("note", 2, group="other", dedup_key="key")
     OutgoingMessage.objects.update(published_ms=1)
-    configure(settings, CONNECTION=f"redis://127.0.0.1:{free_port()}/0")
+    configure_queue(settings, CONNECTION=f"redis://127.0.0.1:{free_port()}/0")
 
     metrics = scrape(client)
 
@@ -190,7 +187,7 @@ def test_database_error_does_not_break_the_scrape(
     def fail(*_: object) -> None:
         raise OperationalError("connection refused")
 
-    configure(settings, OUTBOX=True)
+    configure_queue(settings, OUTBOX=True)
     with monkeypatch.context() as patch:
         patch.setattr("django.db.backends.base.base.BaseDatabaseWrapper.connect", fail)
         metrics = scrape(client)
@@ -209,7 +206,7 @@ def test_metrics_scrapes_do_not_start_new_queries_while_the_database_hangs(
         queries.append(queue)
         released.wait()
 
-    configure(settings, OUTBOX=True)
+    configure_queue(settings, OUTBOX=True)
     monkeypatch.setattr(responses, "get_backlog", hang)
     monkeypatch.setattr(responses, "QUERY_TIMEOUT_SECONDS", 0.01)
     try:

@@ -18,23 +18,12 @@ from groupqueue.outbox.sql import execute, select
 from groupqueue.transport.connections import get_transport
 from tests.outbox.lease_helpers import claim, release, work
 from tests.worker.databases import (
+    SERVERS,
     Database,
-    MariaDB,
-    MySQL,
-    PostgreSQL,
     SQLite,
     as_default,
     migrate_outbox,
-    requires_mariadb,
-    requires_mysql,
-    requires_postgresql,
 )
-
-SERVERS = [
-    pytest.param(PostgreSQL, marks=requires_postgresql),
-    pytest.param(MariaDB, marks=[requires_mariadb, pytest.mark.long]),
-    pytest.param(MySQL, marks=[requires_mysql, pytest.mark.long]),
-]
 
 
 @pytest.fixture(params=[SQLite, *SERVERS])

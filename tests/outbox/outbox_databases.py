@@ -1,4 +1,4 @@
-"""Give a test an outbox on each database server."""
+"""Give a test an outbox on each database server, and behind PgBouncer."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from groupqueue.outbox import queries
-from support.databases import find_program
 from tests.worker.databases import (
     Database,
     MariaDB,
@@ -19,11 +18,9 @@ from tests.worker.databases import (
     migrate_outbox,
     requires_mariadb,
     requires_mysql,
+    requires_pgbouncer,
     requires_postgresql,
 )
-
-requires_pgbouncer = pytest.mark.skipif(not find_program("pgbouncer"), reason="No PgBouncer")
-
 
 SERVERS = [
     pytest.param(PostgreSQL, marks=requires_postgresql, id="postgresql"),

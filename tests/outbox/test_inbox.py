@@ -24,7 +24,6 @@ from groupqueue.testing import run_until_empty
 from groupqueue.worker.execution.exactly_once import STALE_READS_HINT
 from groupqueue.worker.execution.inbox import is_committed
 from tests.outbox.inbox_helpers import (
-    SERVERS,
     commit_without_ack,
     database,  # noqa: F401 - a fixture
     declare,
@@ -34,6 +33,7 @@ from tests.outbox.inbox_helpers import (
 )
 from tests.outbox.lease_helpers import claim, release, work
 from tests.worker.databases import (
+    SERVERS,
     Database,
     PostgreSQL,
     requires_postgresql,

@@ -22,8 +22,7 @@ from support import databases
 from support.servers import free_port, guardian, wait_until
 from tests.management.conftest import run_cli
 from tests.outbox.inbox_helpers import database  # noqa: F401 - a fixture
-from tests.outbox.timeout_servers import SERVERS
-from tests.worker.databases import SQLite, as_default
+from tests.worker.databases import SERVERS, SQLite, as_default
 
 pytestmark = pytest.mark.slow
 

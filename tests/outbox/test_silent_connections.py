@@ -27,7 +27,6 @@ from groupqueue.worker.execution import database_connections
 from support.proxy import Proxy
 from support.servers import wait_until
 from tests.outbox.inbox_helpers import (
-    SERVERS,
     database,  # noqa: F401 - a fixture
     declare,
     effects,
@@ -40,6 +39,7 @@ from tests.outbox.silent_connections import (
     proxy,  # noqa: F401 - a fixture
     select_value,
 )
+from tests.worker.databases import SERVERS
 
 pytestmark = pytest.mark.usefixtures("configure", "database", "django_db_setup")
 on_servers = pytest.mark.parametrize("database", SERVERS, indirect=True)

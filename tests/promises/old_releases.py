@@ -1,4 +1,4 @@
-"""Check out the code of an earlier release."""
+"""The code of an earlier release, and the command that starts its worker."""
 
 from __future__ import annotations
 

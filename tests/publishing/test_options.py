@@ -33,6 +33,7 @@ from groupqueue.exceptions import (
 from groupqueue.signals import message_published
 from groupqueue.transport.connections import get_async_transport, get_transport
 from support.keys import ShardKeys
+from tests.configuration import configure_queue
 from tests.recording_transport import Recorder, recording
 from tests.table_rows import row
 
@@ -70,12 +71,6 @@ async def async_connections(settings: Settings) -> AsyncIterator[None]:
     """Close the event loop's connections before the settings are restored."""
     yield
     await get_async_transport().close()
-
-
-def configure(settings: Settings, **options: Any) -> None:
-    """Override options of the default queue."""
-    queue = dict(settings.GROUPQUEUE["default"])
-    settings.GROUPQUEUE = {"default": queue | options}
 
 
 def stored(group: str = "g") -> list[str]:
@@ -157,7 +152,7 @@ async def test_options_are_encoded_in_the_envelope(
 async def test_dedup_window_overrides_the_setting(
     settings: Settings, recorder: Recorder, publishers: list[Publish]
 ) -> None:
-    configure(settings, DEDUP_WINDOW=60)
+    configure_queue(settings, DEDUP_WINDOW=60)
 
     for publisher in publishers:
         await publisher("a", 1, group="g", dedup_key="k")
@@ -252,7 +247,7 @@ async def test_deduplicating_by_key_only_ignores_message_content(
     duplicate: dict[str, Any] = {"event": "e-1", "tries": 2}
 
     assert publish("a", duplicate, group="g", dedup_key="e-1", dedup_by="key") == first
-    configure(settings, DEDUP_BY="key")
+    configure_queue(settings, DEDUP_BY="key")
     for publisher in (via_publish, via_publish_many, via_handler):
         assert await publisher("a", duplicate, group="h", dedup_key="e-1") == first
     with pytest.raises(DedupConflict):
@@ -330,7 +325,7 @@ def test_publish_many_returns_the_original_id_for_a_duplicate_in_a_later_chunk(
 async def test_full_group_rejects_messages(
     settings: Settings, default_client: redis.Redis, publishers: list[Publish], published: list[str]
 ) -> None:
-    configure(settings, MAX_GROUP_DEPTH=2)
+    configure_queue(settings, MAX_GROUP_DEPTH=2)
     ids = [publish("a", number, group="g") for number in range(2)]
 
     for publisher in publishers:

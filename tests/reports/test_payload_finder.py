@@ -15,6 +15,7 @@ from groupqueue.core.calls import Settlement
 from groupqueue.core.codec import Content
 from groupqueue.reports import payload_finder
 from groupqueue.testing import fake_redis, reset_fake_redis
+from tests.configuration import configure_queue
 from tests.management.conftest import QueueHelper, run_cli
 
 pytestmark = [pytest.mark.usefixtures("default_client"), pytest.mark.slow]
@@ -27,10 +28,6 @@ class CompressingCodec:
     def decode(self, body: bytes) -> Content:
         topic, payload = json.loads(zlib.decompress(body))
         return Content(topic, payload, {})
-
-
-def configure(settings: Any, **options: object) -> None:
-    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | options}
 
 
 def find(text: str, *options: object) -> Any:
@@ -68,7 +65,7 @@ def test_messages_are_found_in_every_source(helper: QueueHelper, width: int | No
 
 def test_text_is_matched_after_decoding(helper: QueueHelper, settings: Any) -> None:
     helper.publish("corrupt", "Straße")  # The codec raises zlib.error for this body.
-    configure(settings, CODEC=CompressingCodec())
+    configure_queue(settings, CODEC=CompressingCodec())
     payload = {"pad": "x" * 500, "to": 'Große Straße "Zoë" 東京\x1b', "total": 17}
     message_id = publish("t", payload, group="g", on_commit=False)
 
@@ -80,14 +77,14 @@ def test_text_is_matched_after_decoding(helper: QueueHelper, settings: Any) -> N
 def test_redacted_values_do_not_match(settings: Any, caplog: pytest.LogCaptureFixture) -> None:
     for name in ("Ada", "Bob"):
         publish("t", {"card": "4242-1", "name": name}, group="g", on_commit=False)
-    configure(settings, SHOW_PAYLOADS=lambda _, payload: payload | {"card": "…"})
+    configure_queue(settings, SHOW_PAYLOADS=lambda _, payload: payload | {"card": "…"})
 
     assert find("4242-1") == find("4242-2")
     assert find("ada")["matches"][0]["message"]["payload"] == {"card": "…", "name": "Ada"}
-    configure(settings, SHOW_PAYLOADS=lambda _, payload: payload["missing"])
+    configure_queue(settings, SHOW_PAYLOADS=lambda _, payload: payload["missing"])
     assert find_ids("ada") == []
     assert caplog.text.count("SHOW_PAYLOADS raised") == 1
-    configure(settings, SHOW_PAYLOADS=False)
+    configure_queue(settings, SHOW_PAYLOADS=False)
     assert run_cli("find", "ada", "--payloads").code == 2
 
 
@@ -99,7 +96,7 @@ def test_continued_search_finds_each_message_once(
     settings: Any, monkeypatch: pytest.MonkeyPatch, options: dict[str, Any], groups: int
 ) -> None:
     reset_fake_redis()
-    configure(settings, **options)
+    configure_queue(settings, **options)
     monkeypatch.setattr(payload_finder, "MAX_SCANNED", 90)
     messages = [Outgoing("t", number % 2, group=f"g{number}") for number in range(groups)]
     messages += [Outgoing("t", 0, group="deep")] * 100 + [Outgoing("t", 1, group="deep")] * 50

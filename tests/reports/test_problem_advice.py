@@ -13,6 +13,7 @@ import redis
 from groupqueue import get_queue, handler, publish, registry
 from groupqueue.reports.problems import find_problems
 from support.servers import Server
+from tests.configuration import configure_queue
 from tests.management.conftest import run_cli
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("default_client")]
@@ -20,13 +21,9 @@ pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("
 
 @pytest.fixture
 def own_client(own_server: Server, settings: Any) -> Iterator[redis.Redis]:
-    configure(settings, CONNECTION=own_server.url)
+    configure_queue(settings, CONNECTION=own_server.url)
     with redis.Redis.from_url(own_server.url) as client:
         yield client
-
-
-def configure(settings: Any, **options: object) -> None:
-    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | options}
 
 
 def read_problems() -> dict[str, Any]:
@@ -56,7 +53,7 @@ def test_rate_override() -> None:
 def test_resharded(settings: Any) -> None:
     publish("note", 1, group="order")
     run_cli("reshard", "--to", "2", "--allow-previous", "--yes")
-    configure(settings, SHARDS=2)
+    configure_queue(settings, SHARDS=2)
 
     follow("resharded")
 
@@ -65,7 +62,7 @@ def test_resharded(settings: Any) -> None:
 
 @pytest.mark.parametrize("choice", ["retry", "drop"])
 def test_rejected_outbox_row(settings: Any, default_client: redis.Redis, choice: str) -> None:
-    configure(settings, OUTBOX=True)
+    configure_queue(settings, OUTBOX=True)
     publish("note", 1, group="one", dedup_key="key")
     publish("note", 2, group="other", dedup_key="key")
     default_client.delete(*default_client.keys(f"{get_queue().prefix}:dedup*"))  # It has expired.
@@ -76,10 +73,10 @@ def test_rejected_outbox_row(settings: Any, default_client: redis.Redis, choice:
 
 
 def test_kept_rows_without_durable(settings: Any) -> None:
-    configure(settings, OUTBOX=True, DURABLE=True)
+    configure_queue(settings, OUTBOX=True, DURABLE=True)
     publish("note", 1, group="order")
     run_cli("relay")
-    configure(settings, DURABLE=False)
+    configure_queue(settings, DURABLE=False)
 
     follow("durable-off")
 

@@ -67,10 +67,6 @@ def run_failures(**options: Any) -> list[str]:
     return [item.outcome for item in run_until_empty(raise_errors=False, **options).failures]
 
 
-def set_options(settings: Any, **options: object) -> None:
-    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | options}
-
-
 def define_job(define: Define, work: Callable[[], object], options: str = "") -> Any:
     return define(f"@task(group='order:17', {options})\ndef job(): work()", work=work).job
 

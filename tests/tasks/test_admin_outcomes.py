@@ -19,6 +19,7 @@ from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from tests.admin.conftest import admin_url, get_page
 from tests.admin.html_parser import Page
+from tests.configuration import configure_queues
 from tests.management.conftest import run_cli
 from tests.tasks.conftest import Define
 
@@ -32,13 +33,9 @@ CHARGE = "tests.jobs.charge"
 CONTINUES = "will run without"
 
 
-def configure(settings: Any, **options: object) -> None:
-    settings.GROUPQUEUE = {name: keys | options for name, keys in settings.GROUPQUEUE.items()}
-
-
 @pytest.fixture
 def jobs(define: Define, settings: Any) -> Any:
-    configure(settings, HISTORY={"count": 1000}, MAX_ATTEMPTS=1)
+    configure_queues(settings, HISTORY={"count": 1000}, MAX_ATTEMPTS=1)
     return define("""
         class SoldOut(Exception): ...
 
@@ -153,7 +150,7 @@ def test_command_in_a_dialog_erases_the_arguments(
 def test_lists_say_why_runs_were_declined(
     jobs: Any, settings: Any, show_errors: object, reason: str
 ) -> None:
-    configure(settings, SHOW_ERRORS=show_errors)
+    configure_queues(settings, SHOW_ERRORS=show_errors)
     jobs.charge.enqueue(-1, "seat 4")
     run_until_empty(raise_errors=False)
     client = sign_in("view_groupqueue")
@@ -190,7 +187,7 @@ def test_graph_of_a_task_has_its_declined_runs(
 def test_each_attempt_has_the_duration_of_its_history_entry(
     jobs: Any, admin_client: Client, settings: Any
 ) -> None:
-    configure(settings, ON_EXHAUSTED="dead_letter")
+    configure_queues(settings, ON_EXHAUSTED="dead_letter")
     charge = jobs.charge.enqueue(17)
     run_until_empty(raise_errors=False)
     get_queue().redrive()

@@ -22,11 +22,12 @@ from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.tasks import acancel, araise_if_cancelled, cancel, progress, raise_if_cancelled
 from groupqueue.testing import capture_published, run_until_empty
 from groupqueue.transport.connections import get_transport
+from tests.configuration import configure_queue
 from tests.management.conftest import run_cli
 from tests.shards.conftest import Configure, configure, group_in_shard, reshard  # noqa: F401
 from tests.tasks import shop
 from tests.tasks.conftest import Define
-from tests.tasks.job_helpers import define_job, set_options
+from tests.tasks.job_helpers import define_job
 
 pytestmark = pytest.mark.usefixtures("default_client")
 
@@ -195,7 +196,7 @@ def test_cancellation_survives_resharding(configure: Configure, until: str) -> N
 class TestTransactions:
     @pytest.mark.django_db(transaction=True)
     def test_task_is_cancelled_before_its_commit(self, settings: Any, options: Any) -> None:
-        set_options(settings, **options)
+        configure_queue(settings, **options)
         with transaction.atomic():
             alone = shop.note.enqueue("text")
             results = [shop.charge.enqueue(17, cents) for cents in range(3)]
@@ -211,7 +212,7 @@ class TestTransactions:
 
     @pytest.mark.django_db
     def test_cancelling_works_in_a_test_case(self, settings: Any, options: Any) -> None:
-        set_options(settings, **options)
+        configure_queue(settings, **options)
         with TestCase.captureOnCommitCallbacks(execute=True):
             sent = shop.charge.enqueue(17)
             finished = shop.fail.using(priority=1).enqueue()
@@ -228,7 +229,7 @@ class TestTransactions:
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("is_atomic", [False, True])
 def test_task_is_cancelled_in_the_outbox(settings: Any, *, is_atomic: bool) -> None:
-    set_options(settings, OUTBOX=True, MAX_GROUP_DEPTH=1)
+    configure_queue(settings, OUTBOX=True, MAX_GROUP_DEPTH=1)
     results = [shop.charge.enqueue(17, cents) for cents in range(3)]
     assert OutgoingMessage.objects.count() == 2
 
@@ -319,7 +320,7 @@ def test_task_that_never_checks_can_succeed_but_is_not_repeated(
         if error:
             raise error
 
-    set_options(settings, HISTORY={"count": 100})
+    configure_queue(settings, HISTORY={"count": 100})
     result = define_job(define, work, "backoff=(3600, 3600)").enqueue()
     shop.charge.enqueue(17)
 
@@ -360,7 +361,7 @@ def test_running_task_frees_its_dedup_key_only_by_stopping(
         if stops:
             raise_if_cancelled()
 
-    set_options(settings, OUTBOX=True, DURABLE=True)
+    configure_queue(settings, OUTBOX=True, DURABLE=True)
     job = define_job(define, work, "dedup_key='key'")
     result = job.enqueue()
     run_until_empty()
@@ -390,7 +391,7 @@ def test_interrupted_task_keeps_its_dedup_key(ending: str) -> None:
 def test_once_task_that_has_committed_cannot_be_cancelled(
     define: Define, settings: Any, default_client: redis.Redis
 ) -> None:
-    set_options(settings, OUTBOX=True, DURABLE=True)
+    configure_queue(settings, OUTBOX=True, DURABLE=True)
     job = define_job(define, lambda: shop.calls.append("charged"), "once=True, dedup_key='key'")
     result = job.enqueue()
     before_run = {key: default_client.dump(key) for key in default_client.scan_iter()}
@@ -434,7 +435,7 @@ def test_cancellation_outlasts_a_long_dedup_window(
         progress.report_progress(1)
         raise TaskCancelled
 
-    set_options(settings, DEDUP_WINDOW="7d", OUTBOX=is_durable, DURABLE=is_durable)
+    configure_queue(settings, DEDUP_WINDOW="7d", OUTBOX=is_durable, DURABLE=is_durable)
     job = define_job(define, work, f"coalesce={state == 'merged'}")
     if state == "merged":
         job.enqueue()

@@ -19,10 +19,11 @@ from groupqueue.tasks import cancel, raise_if_cancelled
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.tasks import running
+from tests.configuration import configure_queue
 from tests.management.conftest import run_cli
 from tests.tasks import shop
 from tests.tasks.conftest import Define
-from tests.tasks.job_helpers import define_job, set_options
+from tests.tasks.job_helpers import define_job
 
 GROUP = "order:17"
 ENDINGS = ("deploy", "timeout", "last timeout", "release", "crash", "skip")
@@ -31,7 +32,7 @@ SIGNALS = ("message_failed", "message_dead", "group_halted", "message_expired")
 
 @pytest.fixture(autouse=True)
 def _history(default_client: object, settings: Any) -> None:
-    set_options(settings, HISTORY={"count": 100})
+    configure_queue(settings, HISTORY={"count": 100})
     run_until_empty()  # Scripts only record the history once a worker has sent its limits.
 
 
@@ -248,7 +249,7 @@ def test_operator_can_stop_a_task_that_has_no_record(define: Define) -> None:
 def test_followed_task_is_cancelled_without_a_history(
     define: Define, settings: Any, end: Any
 ) -> None:
-    set_options(settings, HISTORY=None)
+    configure_queue(settings, HISTORY=None)
     result = define_job(define, lambda: cancel(result) or end()).enqueue()
     assert get_queue().message_status(GROUP, result.id).state == "waiting"
 
@@ -360,7 +361,7 @@ def test_attempt_that_stops_is_cancelled_and_earlier_ones_have_failed(
         raise errors.pop(0)
 
     if not has_history:
-        set_options(settings, HISTORY=None)
+        configure_queue(settings, HISTORY=None)
     errors = [OSError(), Stopped()]
     result = define_job(define, work).enqueue()
 

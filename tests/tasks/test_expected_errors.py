@@ -30,6 +30,7 @@ from groupqueue.worker.call import HandlerCall
 from groupqueue.worker.lease_table import LeaseTable
 from groupqueue.worker.tasks.attempt_status import Attempt
 from tests.admin.conftest import admin_url
+from tests.configuration import configure_queue
 from tests.management.conftest import run_cli
 from tests.shards.conftest import Configure, configure, group_in_shard  # noqa: F401
 from tests.tasks.conftest import Define
@@ -79,10 +80,6 @@ def raising(error: BaseException) -> Callable[[Any], None]:
     return work
 
 
-def set_options(settings: Any, **options: object) -> None:
-    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | options}
-
-
 def get_outcomes(**options: Any) -> list[str]:
     return [failure.outcome for failure in run_until_empty(**options).failures]
 
@@ -102,7 +99,7 @@ def assert_declined(result: Any, message: str = "Seat 1 is taken.") -> None:
 def test_call_ends_at_once_and_its_group_continues(
     define: Define, settings: Any, *, is_async: bool, group: str | None
 ) -> None:
-    set_options(settings, HISTORY={"count": 10}, ON_EXHAUSTED="halt")
+    configure_queue(settings, HISTORY={"count": 10}, ON_EXHAUSTED="halt")
     job = define_job(define, is_async=is_async, group=group)
     declined, sold = job.enqueue(1), job.enqueue(2)
 
@@ -483,7 +480,7 @@ def test_middleware_sees_or_raises_the_error(
 ) -> None:
     monkeypatch.setattr(Tenants, "stage", stage)
     monkeypatch.setattr(Tenants, "outcomes", [], raising=False)
-    set_options(settings, MIDDLEWARE=[f"{__name__}.Tenants"])
+    configure_queue(settings, MIDDLEWARE=[f"{__name__}.Tenants"])
     result = define_job(define).enqueue(seat)
 
     run_until_empty()
@@ -497,7 +494,7 @@ def test_middleware_sees_or_raises_the_error(
 
 @pytest.mark.parametrize("history", [None, {"count": 10}])
 def test_command_describes_the_run(define: Define, settings: Any, history: Any) -> None:
-    set_options(settings, HISTORY=history)
+    configure_queue(settings, HISTORY=history)
     result = define_job(define).enqueue()
     run_until_empty()
 
@@ -523,7 +520,7 @@ def test_followed_message_has_a_receipt(define: Define) -> None:
 def test_admin_hides_the_message_with_the_traceback(
     define: Define, settings: Any, admin_client: Any, *, shows_errors: bool
 ) -> None:
-    set_options(settings, HISTORY={"count": 10}, SHOW_ERRORS=shows_errors, SHOW_PAYLOADS=False)
+    configure_queue(settings, HISTORY={"count": 10}, SHOW_ERRORS=shows_errors, SHOW_PAYLOADS=False)
     with TestCase.captureOnCommitCallbacks(execute=True):
         result = define_job(define).enqueue()
     run_until_empty()

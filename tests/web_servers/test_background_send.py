@@ -17,11 +17,17 @@ from typing import Any
 import pytest
 
 from groupqueue.outbox.senders.background import MAX_MESSAGES
-from support.databases import find_program
 from support.servers import DEADLINE_SECONDS, Server, wait_until
 from tests.promises.old_releases import old_code  # noqa: F401 - a fixture
 from tests.web_servers.conftest import GROUPS, Site, WebServer
-from tests.worker.databases import MySQL, PgBouncer, PostgreSQL, requires_mysql, requires_postgresql
+from tests.worker.databases import (
+    MySQL,
+    PgBouncer,
+    PostgreSQL,
+    requires_mysql,
+    requires_pgbouncer,
+    requires_postgresql,
+)
 
 pytestmark = [
     pytest.mark.long,
@@ -46,7 +52,6 @@ REQUESTS = 300
 # A shard rejects a listing after one minute, and can forget a finished message's id after that.
 FREEZE_SECONDS = 150
 ON_MYSQL = pytest.param(MySQL, marks=requires_mysql)
-requires_pgbouncer = pytest.mark.skipif(not find_program("pgbouncer"), reason="needs pgbouncer")
 
 
 def run_load(*servers: WebServer) -> list[dict[str, Any]]:

@@ -257,5 +257,16 @@ requires_mysql = pytest.mark.skipif(
     not (find_spec("pymysql") and find_mysql()),
     reason="MySQL or PyMySQL is not installed; see scripts/mysql",
 )
+requires_pgbouncer = pytest.mark.skipif(not find_program("pgbouncer"), reason="No PgBouncer")
+
+SERVERS = [
+    pytest.param(PostgreSQL, marks=requires_postgresql),
+    pytest.param(MariaDB, marks=[requires_mariadb, pytest.mark.long]),
+    pytest.param(MySQL, marks=[requires_mysql, pytest.mark.long]),
+]
+"""Parameters for a fixture that creates a `Database`."""
+PGBOUNCER = pytest.param(
+    PgBouncer, marks=[requires_postgresql, requires_pgbouncer, pytest.mark.long]
+)
 DATABASE_PARAMS = ("sqlite", pytest.param("postgresql", marks=requires_postgresql))
 """Parameters that run a test on SQLite and PostgreSQL."""

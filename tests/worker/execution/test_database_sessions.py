@@ -26,7 +26,7 @@ from groupqueue.worker.execution.database_sessions import (
 from groupqueue.worker.execution.session_termination import SessionTerminator
 from groupqueue.worker.scoreboard import Scoreboard
 from support.servers import free_port, wait_until
-from tests.outbox.timeout_servers import PGBOUNCER, SERVERS
+from tests.worker.databases import PGBOUNCER, SERVERS
 from tests.worker.harness import WorkerHarness
 from tests.worker.lifecycle.scenario import GRACE_SECONDS, TIMEOUT_SECONDS, Scenario
 
