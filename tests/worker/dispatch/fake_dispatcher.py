@@ -4,12 +4,18 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import threading
+from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
+
+import pytest
 
 from groupqueue import conf
 from groupqueue.core.calls import Flow
 from groupqueue.worker.call import HandlerCall
+from groupqueue.worker.dispatch import prefetch
 from groupqueue.worker.dispatch.dispatcher import Dispatcher
 from groupqueue.worker.dispatch.shard_client import ShardClient
 from groupqueue.worker.lease_table import Claims, LeaseTable
@@ -55,8 +61,25 @@ class FakeClient(ShardClient):
         return f"{self.config.name}{len(self.demands)}"
 
 
+class ScriptedWait(threading.Event):
+    """Makes the next `Prefetch` run a test's steps instead of blocking in `wait_until_at_most`."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        super().__init__()
+        self.steps: list[Callable[[], object]] = []
+        self.is_woken: list[bool] = []
+        """For each step, whether a waiting thread would have been woken by its end."""
+        monkeypatch.setattr(prefetch, "threading", SimpleNamespace(Event=lambda: self))
+
+    def wait(self, timeout: float | None = None) -> bool:
+        for step in self.steps:
+            step()
+            self.is_woken.append(self.is_set())
+        return self.is_set()
+
+
 def make_dispatcher(
-    *kinds: type[FakeClient], **options: Any
+    *kinds: type[FakeClient], on_claimed: Callable[[int], None] = lambda _: None, **options: Any
 ) -> tuple[Dispatcher, list[FakeClient]]:
     """Return an unstarted dispatcher that expects fast handlers, and a client for each queue."""
     worker_options = WorkerOptions(queues=("default",), **options)
@@ -70,7 +93,7 @@ def make_dispatcher(
         clients,
         worker_options,
         on_stopping=lambda _: None,
-        on_claimed=lambda _: None,
+        on_claimed=on_claimed,
         on_loop_ended=lambda: None,
     )
     for _ in range(60):

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import threading
 from collections import Counter
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,9 +14,14 @@ from groupqueue.worker.call import CallResult
 from groupqueue.worker.dispatch import handler_pool, prefetch
 from groupqueue.worker.dispatch.prefetch import MAX_PREFETCH, Prefetch
 from groupqueue.worker.lease_table import LeaseTable
-from tests.worker.dispatch.fake_dispatcher import FakeClient, make_dispatcher, queue_calls
+from tests.worker.dispatch.fake_dispatcher import (
+    FakeClient,
+    ScriptedWait,
+    make_dispatcher,
+    queue_calls,
+)
 from tests.worker.harness import WorkerHarness
-from tests.worker.traces import TIMEOUT_SECONDS, wait_until
+from tests.worker.traces import wait_until
 
 FAST = [f"quick-{number:02d}" for number in range(40)]
 BEHIND = [f"behind-{number}" for number in range(MAX_PREFETCH - 3)]
@@ -31,6 +36,15 @@ def set_clock(monkeypatch, now: float) -> None:
 def record_durations(prefetcher: Prefetch, seconds: float, count: int = 1) -> None:
     for _ in range(count):
         prefetcher.record_duration(seconds)
+
+
+def make_pool(concurrency: int) -> tuple[handler_pool.HandlerPool, Prefetch, FakeClient]:
+    """Return a pool without threads, its prefetcher, which expects fast handlers, and a client."""
+    table = LeaseTable(concurrency=concurrency)
+    prefetcher = Prefetch(table)
+    record_durations(prefetcher, 0.0, 60)
+    pool = handler_pool.HandlerPool(table, prefetcher, on_finished=Mock(), on_loop_ended=Mock())
+    return pool, prefetcher, FakeClient("a", table, [])
 
 
 def test_prefetch_grows_with_fast_handlers():
@@ -55,8 +69,7 @@ def test_one_slow_handler_stops_prefetch():
 
 @pytest.mark.parametrize(("busy", "spare"), [(0, MAX_PREFETCH), (1, MAX_PREFETCH), (2, 0)])
 def test_prefetching_stops_while_all_threads_are_stalled(monkeypatch, busy, spare):
-    dispatcher, [client] = make_dispatcher(FakeClient, concurrency=2)
-    prefetcher = dispatcher._prefetch
+    pool, prefetcher, client = make_pool(concurrency=2)
     monkeypatch.setattr(
         handler_pool, "time", SimpleNamespace(monotonic=lambda: prefetch.PREFETCH_TIMEOUT_SECONDS)
     )
@@ -64,13 +77,13 @@ def test_prefetching_stops_while_all_threads_are_stalled(monkeypatch, busy, spar
 
     running = queue_calls(client, busy)
     for _ in running:
-        assert dispatcher.table.start_next()
+        assert client.table.start_next()
     assert prefetcher.spare == MAX_PREFETCH
     set_clock(monkeypatch, prefetch.PREFETCH_TIMEOUT_SECONDS)
     assert prefetcher.spare == spare
 
     for call in running:
-        dispatcher.pool._finish(call, CallResult(call.deliveries, 0.0))
+        pool._finish(call, CallResult(call.deliveries, 0.0))
     assert prefetcher.spare == (0 if busy else MAX_PREFETCH)  # The handlers were slow.
 
 
@@ -81,20 +94,35 @@ def test_number_of_prefetched_leases_depends_on_handler_duration():
     assert prefetcher.spare == 36  # Twelve leases of just over 2 ms per thread fit in 25 ms.
 
 
-def test_waiting_thread_wakes_up_when_enough_calls_have_started():
-    dispatcher, [client] = make_dispatcher(FakeClient, concurrency=2)
-    prefetcher = dispatcher._prefetch
+def test_waiting_thread_wakes_up_when_enough_calls_have_started(monkeypatch):
+    wait = ScriptedWait(monkeypatch)
+    pool, prefetcher, client = make_pool(concurrency=2)
     queue_calls(client, 3)
-    waiter = threading.Thread(target=prefetcher.wait_until_at_most, args=(1, 3600), daemon=True)
-    waiter.start()
-    wait_until(lambda: prefetcher._low_count == 1, "the thread to wait")
+    wait.steps = [pool._next_sync_call] * 2
 
-    assert dispatcher.pool._next_sync_call()
-    assert not prefetcher._is_low.is_set()
-    assert dispatcher.pool._next_sync_call()
+    prefetcher.wait_until_at_most(1, 3600)
 
-    waiter.join(TIMEOUT_SECONDS)
-    assert not waiter.is_alive()
+    assert wait.is_woken == [False, True]
+
+
+@pytest.mark.parametrize(("concurrency", "is_woken"), [(1, False), (2, True)])
+def test_empty_queue_wakes_the_dispatcher_once_a_slot_is_free(monkeypatch, concurrency, is_woken):
+    wait = ScriptedWait(monkeypatch)
+    pool, prefetcher, client = make_pool(concurrency)
+    [call] = queue_calls(client, 1)
+
+    def start_call() -> None:
+        assert pool._next_sync_call() is call
+
+    def finish_call() -> None:
+        pool._finish(call, CallResult(call.deliveries, 0.0))
+        assert pool._next_sync_call() is None
+
+    wait.steps = [start_call, finish_call]
+
+    prefetcher.wait_until_at_most(0, 3600)
+
+    assert wait.is_woken == [is_woken, True]
 
 
 def test_prefetched_leases_that_wait_too_long_are_given_back_in_order(monkeypatch):
@@ -212,18 +240,3 @@ def test_max_crashes_of_one_disables_prefetch(
     harness.wait_for_started(THREADS, topic="gate")
 
     assert {view.group for view in harness.snapshot().leased} == set(SLOW)
-
-
-@pytest.mark.parametrize(("concurrency", "is_woken"), [(1, False), (2, True)])
-def test_empty_queue_wakes_the_dispatcher_once_a_slot_is_free(concurrency, is_woken):
-    dispatcher, [client] = make_dispatcher(FakeClient, concurrency=concurrency)
-    prefetcher, pool = dispatcher._prefetch, dispatcher.pool
-    [call] = queue_calls(client, 1)
-    prefetcher._low_count = 0
-
-    assert pool._next_sync_call() is call
-    assert prefetcher._is_low.is_set() is is_woken
-
-    pool._finish(call, CallResult(call.deliveries, 0.0))
-    assert pool._next_sync_call() is None
-    assert prefetcher._is_low.is_set()

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-import threading
 import time
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,8 +12,12 @@ import pytest
 from groupqueue.worker.call import CallResult
 from groupqueue.worker.dispatch.dispatcher import MAX_FETCH_DELAY_SECONDS
 from groupqueue.worker.dispatch.prefetch import MAX_PREFETCH
-from tests.worker.dispatch.fake_dispatcher import FakeClient, make_dispatcher, queue_calls
-from tests.worker.traces import TIMEOUT_SECONDS, wait_until
+from tests.worker.dispatch.fake_dispatcher import (
+    FakeClient,
+    ScriptedWait,
+    make_dispatcher,
+    queue_calls,
+)
 
 
 @pytest.fixture(autouse=True)
@@ -77,28 +81,37 @@ def test_each_fetch_requests_half_of_the_worker_capacity() -> None:
 
 def test_next_fetch_is_delayed_while_prefetch_queue_is_over_half_full(monkeypatch) -> None:
     monkeypatch.setattr("groupqueue.worker.dispatch.prefetch.PREFETCH_TIMEOUT_SECONDS", 3600)
-    dispatcher, [client] = make_dispatcher(FakeClient, concurrency=1)
+    dispatcher, [client] = make_dispatcher(EmptyClient, concurrency=1)
+
+    def fetches_at(now: float) -> bool:
+        clock = SimpleNamespace(monotonic=lambda: now)
+        monkeypatch.setattr("groupqueue.worker.dispatch.dispatcher.time", clock)
+        client.events.clear()
+        dispatcher.wake(client)
+        dispatcher._step()
+        return bool(client.events)
+
+    assert fetches_at(1.0)
     queue_calls(client, MAX_PREFETCH // 2 + 1)
 
-    dispatcher._fetched_at = now = time.monotonic()
-    assert dispatcher._next_fetch_at() == now + MAX_FETCH_DELAY_SECONDS
+    delay_ends_at = 1.0 + MAX_FETCH_DELAY_SECONDS
+    assert not fetches_at(math.nextafter(delay_ends_at, 0))
+    assert fetches_at(delay_ends_at)
+    assert not fetches_at(delay_ends_at)  # Each fetch starts a new delay.
     assert dispatcher.table.start_next()
-    assert dispatcher._next_fetch_at() == 0
+    assert fetches_at(delay_ends_at)
 
 
 def test_fetch_reply_is_read_when_prefetch_queue_empties(monkeypatch) -> None:
-    monkeypatch.setattr("groupqueue.worker.dispatch.dispatcher.MAX_FETCH_DELAY_SECONDS", 3600)
+    wait = ScriptedWait(monkeypatch)
     dispatcher, [client] = make_dispatcher(FakeClient, concurrency=2)
     queue_calls(client, 1)
-    fetching = threading.Thread(target=dispatcher._fetch_due, daemon=True)
-    fetching.start()
-    wait_until(lambda: dispatcher._prefetch._low_count == 0, "the dispatcher to wait")
-    assert client.events == ["a1 begins"]
+    wait.steps = [lambda: client.events.append("waiting"), dispatcher.pool._next_sync_call]
 
-    assert dispatcher.pool._next_sync_call()
+    dispatcher._fetch_due()
 
-    fetching.join(TIMEOUT_SECONDS)
-    assert client.events == ["a1 begins", "a1 ends"]
+    assert wait.is_woken == [False, True]
+    assert client.events == ["a1 begins", "waiting", "a1 ends"]
 
 
 def test_fetch_reply_is_read_when_the_delay_limit_is_reached() -> None:
@@ -154,8 +167,9 @@ def test_isolation_process_settles_before_claiming_except_in_an_outage(is_connec
 
 
 def test_claims_are_reported_before_decoding_can_crash_the_process() -> None:
-    dispatcher, [client] = make_dispatcher(FakeClient, max_messages=9)
-    dispatcher._on_claimed = lambda left: client.events.append(f"{left} left")
+    dispatcher, [client] = make_dispatcher(
+        FakeClient, max_messages=9, on_claimed=lambda left: client.events.append(f"{left} left")
+    )
 
     dispatcher._fetch_due()
 
