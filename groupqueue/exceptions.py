@@ -278,7 +278,7 @@ class HandlerTimeout(GroupQueueError, TimeoutError):
 
     Example::
 
-        @handler("reports.build", timeout=60, on_error={HandlerTimeout: "dead_letter"})
+        @handler("reports.build", timeout=60, on_error={HandlerTimeout: {"max_attempts": 1}})
         def build_report(delivery: Delivery) -> None: ...
     """
 
