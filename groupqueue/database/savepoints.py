@@ -61,7 +61,7 @@ class Savepoints:
         if self._left_open:
             raise TransactionManagementError(
                 f"the call left a transaction open on database {self._left_open[0]!r}, so its"
-                " writes were rolled back"
+                " uncommitted writes were rolled back"
             )
         for connection in self._connections:
             if not can_commit(connection):

@@ -95,7 +95,11 @@ class CallerSignals:
             if is_exit and issubclass(type(related), KeyboardInterrupt):
                 return True
             for caller, frame in pairwise(_get_frames(related)):
-                if frame.f_code in handlers or (is_exit and _has_argument(frame, caller)):
+                is_installed = frame.f_code in handlers
+                # A handler receives the interrupted frame, unlike an ordinary call of its code.
+                if _has_argument(frame, caller) and (is_installed or is_exit):
+                    return True
+                if is_installed and _has_deleted_argument(frame):
                     return True
         return False
 
@@ -170,12 +174,11 @@ def _is_interruption(error: BaseException) -> bool:
 
 def _may_handle_signal(frame: FrameType, caller: FrameType) -> bool:
     """Return whether Python may have called a frame's function as a signal handler."""
-    has_deleted_argument = not frame.f_locals.keys() >= set(_get_parameters(frame))
     return (
         frame.f_code in _get_signal_handlers()
         # The handler may be wrapped, or no longer installed. It received the interrupted frame.
         or _has_argument(frame, caller)
-        or has_deleted_argument  # As after `del signum, frame`.
+        or _has_deleted_argument(frame)
     )
 
 
@@ -198,6 +201,11 @@ def _has_argument(frame: FrameType, argument: object) -> bool:
         if any(item is argument for item in items):
             return True
     return False
+
+
+def _has_deleted_argument(frame: FrameType) -> bool:
+    """Return whether a function has forgotten an argument, as with `del signum, frame`."""
+    return any(name not in frame.f_locals for name in _get_parameters(frame))
 
 
 def _get_parameters(frame: FrameType) -> list[str]:

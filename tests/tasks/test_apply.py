@@ -323,6 +323,13 @@ def test_error_from_the_tasks_own_signal_handler_is_its_result(
     assert run_with(way, job, settings).errors[-1].exception_class is TimeoutError
 
 
+@pytest.mark.usefixtures("_restore_sigterm")
+def test_ordinary_call_of_a_signal_handler_is_no_signal(define: Define) -> None:
+    signal.signal(signal.SIGTERM, RaisingHandler())
+
+    assert define("@task\ndef job(): work()", work=RaisingHandler()).job.apply().status == "FAILED"
+
+
 def test_exit_is_a_result_while_the_caller_handles_an_interruption(define: Define) -> None:
     job = define("@task\ndef job(unused):\n del unused\n exit(1)", exit=sys.exit).job
 
