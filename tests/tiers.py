@@ -2,6 +2,9 @@
 
 A test is slow if it is marked `slow` or `long`, or needs a database server. Unless it is marked
 `quick`, it is also slow if it uses one of `SLOW_FIXTURES` or is in one of `SLOW_PACKAGES`.
+
+If a long test also runs on another database, its cases for MySQL and MariaDB are `extended`, except
+in `MYSQL_FILES`.
 """
 
 from __future__ import annotations
@@ -36,6 +39,15 @@ SLOW_PACKAGES = (
     "tests/transport/driver/",
 )
 SERVER_MARKS = [requires_mariadb.mark, requires_mysql.mark, requires_postgresql.mark]
+MYSQL_MARKS = [requires_mariadb.mark, requires_mysql.mark]
+MYSQL_FILES = (
+    "tests/durable/test_endings.py",
+    "tests/durable/test_migrations.py",
+    "tests/durable/test_restoring.py",
+    "tests/outbox/test_databases.py",
+    "tests/outbox/test_inbox.py",
+)
+"""These cover the SQL of the outbox, the inbox and the kept rows."""
 
 
 def is_slow(item: pytest.Item) -> bool:
@@ -49,9 +61,36 @@ def is_slow(item: pytest.Item) -> bool:
     return has_slow_fixture or item.nodeid.startswith(SLOW_PACKAGES)
 
 
+def find_extended(items: list[pytest.Item]) -> list[pytest.Item]:
+    """Return the cases for MySQL and MariaDB that only repeat another database's."""
+    on_mysql = {item for item in items if _needs_mysql(item)}
+    covered = {
+        _get_function_id(item)
+        for item in items
+        if item not in on_mysql and not item.get_closest_marker("extended")
+    }
+    return [
+        item
+        for item in on_mysql
+        if item.get_closest_marker("long")
+        and _get_function_id(item) in covered
+        and not item.nodeid.startswith(MYSQL_FILES)
+    ]
+
+
+def _needs_mysql(item: pytest.Item) -> bool:
+    return any(mark in MYSQL_MARKS for mark in item.iter_markers("skipif"))
+
+
+def _get_function_id(item: pytest.Item) -> str:
+    return item.nodeid.partition("[")[0]
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Mark the slow tests before `-m` is applied. If nothing was selected, leave them out."""
+    for item in find_extended(items):
+        item.add_marker("extended")
     for item in items:
         if is_slow(item):
             item.add_marker("slow")

@@ -134,6 +134,7 @@ def test_fleet_benchmark_starts_without_django_settings(monkeypatch: pytest.Monk
 
 
 @pytest.mark.long
+@pytest.mark.extended
 def test_performance_page_is_updated_although_a_part_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -183,6 +183,7 @@ PLUGINS = ("-p", "xdist.plugin", "-p", "pytest_django.plugin", "-p", "groupqueue
     ],
     ids=["django", "custom-runner", "pytest"],
 )
+@pytest.mark.extended
 def test_parallel_runs_are_isolated_and_cleaned_up(
     project: Project, default_client: redis.Redis, command: tuple[str, ...]
 ) -> None:

@@ -117,6 +117,7 @@ def test_commands_without_the_tasks_framework(
 
 
 @pytest.mark.long
+@pytest.mark.extended
 def test_admin_demo_has_data_on_every_page(tmp_path: Path) -> None:
     process = subprocess.run(
         [sys.executable, "-c", ADMIN_PROGRAM],

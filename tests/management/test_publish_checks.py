@@ -207,6 +207,7 @@ def test_oversized_record_is_rejected_without_being_loaded(helper, tmp_path, set
 
 
 @pytest.mark.long
+@pytest.mark.extended
 def test_memory_does_not_grow_with_groups_or_invalid_lines(helper, tmp_path, monkeypatch):
     monkeypatch.setattr(command, "MAX_GROUPS_COUNTED", 10)
     monkeypatch.setattr(deduplication, "KEYS_PER_CALL", 10)

@@ -256,6 +256,7 @@ def test_schedules_of_healthy_shards_keep_running(outage: Outage) -> None:
     assert states == {name: "active" if name in healthy else "unavailable" for name in names}
 
 
+@pytest.mark.extended
 def test_payload_search_is_partial_and_the_export_fails(outage: Outage) -> None:
     result = run_cli("find", "2", "--payloads", "--json")
 

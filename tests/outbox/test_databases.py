@@ -147,6 +147,7 @@ def test_concurrent_async_handlers_use_separate_transactions(
 
 @pytest.mark.long
 @pytest.mark.usefixtures("database")
+@pytest.mark.extended
 def test_large_messages_stay_in_outbox_while_group_is_full(
     configure: Configure, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -123,6 +123,7 @@ def test_other_queries_time_out(proxy: Proxy) -> None:
 @pytest.mark.long
 @on_servers
 @pytest.mark.parametrize("query", ["read", "write"])
+@pytest.mark.extended
 def test_silent_inbox_query_is_a_transient_error(proxy: Proxy, query: str) -> None:
     declare(lambda: stack.enter_context(silence(proxy)))
     publish("add", 1, group="group")

@@ -150,6 +150,7 @@ def assert_all_finished_once_and_in_order(client: redis.Redis) -> None:
 @pytest.mark.timeout(300 + 2 * SECONDS)
 @pytest.mark.parametrize("old_commit", ["1a460bf0"])
 @requires_postgresql
+@pytest.mark.extended
 def test_old_and_new_processes_deliver_each_message_once_and_in_order(
     start: Start, default_client: redis.Redis
 ) -> None:

@@ -53,6 +53,7 @@ def run_worker(project, code, *options):
 @pytest.mark.long
 @pytest.mark.usefixtures("default_client")
 @pytest.mark.parametrize("old_commit", ["24ed4299"])
+@pytest.mark.extended
 def test_old_worker_leaves_a_typed_call_to_a_new_one(old_code, tmp_path, default_server):  # noqa: F811
     project = Project(tmp_path)
     project.create(CONNECTION=default_server.url, PRESET="production")

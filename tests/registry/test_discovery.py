@@ -274,6 +274,7 @@ def test_reload_notices_a_repaired_tasks_module(project: Project) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.extended
 def test_reload_survives_errors_that_prevent_startup(project: Project) -> None:
     environment = {
         "DJANGO_SETTINGS_MODULE": "mysite.settings",

@@ -68,7 +68,7 @@ WAYS = ("apply", "aapply", "run_until_empty", *IMMEDIATE_OPTIONS)
     params=[
         databases.SQLite,
         pytest.param(databases.PostgreSQL, marks=databases.requires_postgresql),
-        pytest.param(databases.MySQL, marks=[databases.requires_mysql, pytest.mark.extended]),
+        pytest.param(databases.MySQL, marks=databases.requires_mysql),
     ]
 )
 def site(  # noqa: PLR0917

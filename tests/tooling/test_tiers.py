@@ -35,14 +35,8 @@ QUICK = ["plain", "exempt"]
 SLOW = ["fixture", "long", "server"]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("arguments", "expected"),
-    [([], QUICK), (["-m", "slow"], SLOW), (["test_examples.py"], QUICK + SLOW)],
-    ids=["default", "marker", "path"],
-)
-def test_selection(tmp_path: Path, arguments: list[str], expected: list[str]) -> None:
-    (tmp_path / "test_examples.py").write_text(EXAMPLES)
+def collect(tmp_path: Path, source: str, arguments: list[str]) -> list[str]:
+    (tmp_path / "test_examples.py").write_text(source)
     environment = os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     environment.pop("GROUPQUEUE_TEST_ALL", None)
     environment.pop("PYTEST_ADDOPTS", None)
@@ -50,7 +44,18 @@ def test_selection(tmp_path: Path, arguments: list[str], expected: list[str]) ->
 
     result = run_python(*command, cwd=tmp_path, env=environment)
 
-    assert re.findall(r"::test_(\w+)", result.stdout) == expected, result.stdout + result.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
+    return re.findall(r"(?m)::test_(\S+)$", result.stdout)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [([], QUICK), (["-m", "slow"], SLOW), (["test_examples.py"], QUICK + SLOW)],
+    ids=["default", "marker", "path"],
+)
+def test_selection(tmp_path: Path, arguments: list[str], expected: list[str]) -> None:
+    assert collect(tmp_path, EXAMPLES, arguments) == expected
 
 
 @pytest.mark.skipif(not (ROOT / ".ci").exists(), reason="this isn't a complete checkout")
@@ -75,3 +80,23 @@ def test_actions_run_on_node_24() -> None:
     assert {action for action, _version in used} == first_versions.keys()
     for action, version in used:
         assert int(version) >= first_versions[action], action
+
+
+MYSQL_EXAMPLES = """
+import pytest
+from tests.worker.databases import requires_mysql
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["sqlite", pytest.param("mysql", marks=requires_mysql)])
+def test_everywhere(name): pass
+@pytest.mark.long
+@requires_mysql
+def test_dialect(): pass
+"""
+
+
+@pytest.mark.slow
+def test_only_repeated_cases_for_mysql_are_extended(tmp_path: Path) -> None:
+    selected = collect(tmp_path, MYSQL_EXAMPLES, ["-m", "not extended"])
+
+    assert selected == ["everywhere[sqlite]", "dialect"]

@@ -290,6 +290,7 @@ def test_lock_timeout_error_names_the_lock_file(directory, monkeypatch):
 
 @pytest.mark.long
 @pytest.mark.parametrize("directory", ["server", "d" * 100], ids=["short", "deep"], indirect=True)
+@pytest.mark.extended
 def test_deleted_socket_is_restored_without_data_loss(directory):
     path = embedded.ensure_running(directory)
     execute(directory, "SET", "kept", "yes")

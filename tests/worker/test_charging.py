@@ -403,6 +403,7 @@ def test_survivor_inherits_crashes_but_not_attempts(
 
 
 @pytest.mark.long
+@pytest.mark.extended
 def test_frequently_edited_object_stops_killing_workers(shared: Scenario, group: str) -> None:
     shared.publish("steps.coalesce", group, "hang", n=0)
     for n in range(1, 4):

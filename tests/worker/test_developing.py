@@ -226,6 +226,7 @@ def test_breakpoint_is_skipped_outside_the_foreground(harness, terminal, place):
 @pytest.mark.long
 @pytest.mark.usefixtures("app")
 @pytest.mark.skipif("libedit" in readline.__doc__, reason="libedit ignores the failed read")
+@pytest.mark.extended
 def test_task_continues_if_its_prompt_moves_to_the_background(harness, terminal):
     harness.publish("sync")
     harness.start_worker(launcher=terminal.get_launcher())
@@ -252,6 +253,7 @@ def test_debugpy_is_only_active_with_a_client(monkeypatch, is_attached):
 
 
 @pytest.mark.long
+@pytest.mark.extended
 def test_reload_notices_a_module_that_a_handler_imports(harness, app):
     (app / "helper.py").write_text("WORD = 'old'")
     harness.publish("lazy")

@@ -101,6 +101,7 @@ def test_timeout_holds_when_the_handler_keeps_the_gil(shared: Scenario, group: s
 
 
 @pytest.mark.long
+@pytest.mark.extended
 def test_neighbour_of_a_handler_that_keeps_the_gil_is_not_exhausted(
     shared: Scenario, group: str
 ) -> None:
@@ -619,6 +620,7 @@ def test_log_names_the_groups_that_a_dead_process_was_running(shared: Scenario, 
 
 @pytest.mark.long
 @pytest.mark.parametrize("cause", ["timeout", "shutdown with a stuck exporter"])
+@pytest.mark.extended
 def test_telemetry_is_flushed_before_a_forced_exit(scenario: Scenario, cause: str) -> None:
     harness = scenario.harness
     scenario.record_telemetry()
@@ -796,6 +798,7 @@ def test_sighup_to_one_process_drains_and_replaces_it(shared: Scenario, group: s
 
 
 @pytest.mark.long
+@pytest.mark.extended
 def test_sighup_stays_ignored_under_nohup(scenario: Scenario) -> None:
     scenario.publish("steps", "g", "hang")
     worker = scenario.start_worker(launcher=["nohup"])

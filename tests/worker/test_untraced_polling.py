@@ -99,6 +99,7 @@ SETUPS = [
 @pytest.mark.long
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("setup", SETUPS)
+@pytest.mark.extended
 def test_only_handlers_and_receivers_create_spans(
     harness: WorkerHarness, monkeypatch: pytest.MonkeyPatch, setup: str
 ) -> None:

@@ -23,6 +23,7 @@ from tests.worker.harness import WorkerHarness
 @pytest.mark.parametrize(
     "blocks", [0, 51_200], ids=["no room for a scoreboard", "small scoreboard"]
 )
+@pytest.mark.extended
 def test_worker_with_a_file_size_limit_survives_a_real_time_signal(
     harness: WorkerHarness, blocks: int
 ) -> None:

@@ -148,6 +148,7 @@ def test_worker_processes_rerun_entry_point(harness: WorkerHarness, project: Pro
 
 
 @pytest.mark.long
+@pytest.mark.extended
 def test_worker_uses_django_setup_when_entry_script_cannot_be_rerun(
     harness: WorkerHarness, project: Project
 ) -> None:

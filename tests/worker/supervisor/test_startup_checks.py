@@ -208,6 +208,7 @@ def edited(delivery):
 
 
 @pytest.mark.long
+@pytest.mark.extended
 def test_closed_stdout_does_not_stop_worker(harness: WorkerHarness) -> None:
     harness.publish("note")
     read_fd, write_fd = os.pipe()

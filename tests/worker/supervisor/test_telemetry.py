@@ -44,6 +44,7 @@ open(os.path.join(os.path.dirname(__file__), str(os.getpid())), "w").close()
 
 @pytest.mark.long
 @pytest.mark.parametrize("event_level", ["None", "logging.ERROR"])
+@pytest.mark.extended
 def test_process_death_sends_one_sentry_event(harness: WorkerHarness, event_level: str) -> None:
     harness.add_app("shop", SENTRY_APP.format(event_level=event_level))
     worker = harness.start_worker()
@@ -58,6 +59,7 @@ def test_process_death_sends_one_sentry_event(harness: WorkerHarness, event_leve
 
 
 @pytest.mark.long
+@pytest.mark.extended
 def test_opentelemetry_instrument_applies_to_worker_processes(
     harness: WorkerHarness, tmp_path: Path
 ) -> None:
