@@ -37,7 +37,7 @@ MAX_BATCH_BYTES = 4 * 1024 * 1024
 MAX_MYSQL_INSERT_BYTES = 200 * 1024
 TYPICAL_HEADER_BYTES = 512
 MAX_HEADER_BYTES = 16_384
-LAST_MIGRATION = ("groupqueue_outbox", "0006_listing_function")
+LAST_MIGRATION = ("groupqueue_outbox", "0007_inbox_endings")
 
 _TABLE = OutgoingMessage._meta.db_table
 # For lookups by primary key. With `refused = ''`, the planner might scan a partial index instead.

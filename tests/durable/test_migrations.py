@@ -24,7 +24,7 @@ def test_indexes_can_be_reversed_and_built_again(configure) -> None:
     configure(DURABLE=False)
     publish("t", 0, group="group")  # A deployment may come before its migration.
 
-    migrate()
+    migrate("0005")
     migrate("0004", fake=True)  # As if it had been interrupted at the very end.
     migrate()
 

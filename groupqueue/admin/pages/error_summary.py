@@ -218,8 +218,9 @@ def _resume_buttons(
         label=_("Resume all %(count)s") % count,
         description=_("Resume all %(count)s matching halted groups") % count,
         confirmation=_(
-            "Workers will resume %(count)s groups and reset the attempt counts of their failed"
-            " messages. Later messages will follow once those succeed. Groups that halted after"
+            "Workers will resume the matching groups (%(count)s) and reset the attempt counts of"
+            " their failed messages."
+            " Later messages will follow once those succeed. Groups that halted after"
             " this page was loaded are not included. You can close this page while the job runs."
         )
         % count,

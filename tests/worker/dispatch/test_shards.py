@@ -83,7 +83,7 @@ def test_burst_worker_drains_all_shards_and_deregisters(
     for shard, group in enumerate(groups):
         assert [trace.n for trace in ended[group]] == list(range(20))
         assert get_worker_fields(harness, "pid", shard) == []
-    assert ", 4 shards," in worker.printed
+    assert ", 4 shards" in worker.printed
 
 
 @pytest.mark.long
