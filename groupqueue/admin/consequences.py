@@ -6,7 +6,7 @@ from django.utils.translation import gettext as _
 
 from groupqueue.admin.payload_display import call_cell
 from groupqueue.admin.request_state import PageContext
-from groupqueue.core.command_lines import format_short_command
+from groupqueue.common.command_lines import format_short_command
 from groupqueue.core.inspection.stored_messages import StoredMessage
 
 

@@ -7,8 +7,7 @@ import re
 import shlex
 import sys
 
-# `core` imports this module, and mustn't depend on `common.system`.
-HAS_POSIX_SHELL = os.name != "nt"
+from groupqueue.common.system import system
 
 _PROJECT_OPTIONS = ("--settings", "--pythonpath")
 _PLACEHOLDER = "NAME"
@@ -47,7 +46,7 @@ def quote_argument(text: str) -> str:
 
     The result is printable, and has no backtick, which would seem to end a command in a sentence.
     """
-    if not HAS_POSIX_SHELL:
+    if not system.HAS_POSIX_SHELL:
         if _PLAIN_ON_WINDOWS.fullmatch(text):
             return text
         can_be_quoted = text.isprintable() and not _SPECIAL_ON_WINDOWS.search(text)

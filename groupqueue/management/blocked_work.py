@@ -11,10 +11,10 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
+from groupqueue.common.command_lines import format_command_line
 from groupqueue.common.service_threads import try_start
 from groupqueue.common.time_formats import format_duration
 from groupqueue.common.trace_suppression import suppress_tracing
-from groupqueue.core.command_lines import format_command_line
 from groupqueue.core.display_names import abbreviate_group
 from groupqueue.core.inspection.snapshot import GroupView, Snapshot
 from groupqueue.core.inspection.snapshot_merging import read_snapshot

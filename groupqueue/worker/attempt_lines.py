@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from groupqueue import conf, signals
+from groupqueue.common.command_lines import format_command_line
 from groupqueue.common.manage_command import quote_argument
 from groupqueue.common.time_formats import format_duration
-from groupqueue.core.command_lines import format_command_line
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.retries import UNLIMITED_ATTEMPTS
 from groupqueue.core.settlements import Settlement

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from django.dispatch import Signal
 
 from groupqueue import conf, signals
-from groupqueue.core.command_lines import format_command_line
+from groupqueue.common.command_lines import format_command_line
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.display_names import TASK_TOPICS
 from groupqueue.core.exception_chains import get_exc_info

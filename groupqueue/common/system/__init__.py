@@ -24,6 +24,8 @@ class System(Protocol):
 
     HAS_EMBEDDED_SERVER: bool
     """Whether a Valkey server can run here."""
+    HAS_POSIX_SHELL: bool
+    """Whether suggested commands are quoted for bash and zsh, rather than cmd and PowerShell."""
     KILL_TIMEOUT_SECONDS: float
     """The longest that `kill_tagged` waits."""
 

@@ -19,6 +19,7 @@ from contextlib import AbstractContextManager
 from typing import Any, NoReturn
 
 HAS_EMBEDDED_SERVER = True
+HAS_POSIX_SHELL = True
 
 # A supervisor may start processes of another release, so this must not change.
 DUMP_SIGNAL = signal.SIGVTALRM

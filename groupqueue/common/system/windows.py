@@ -24,6 +24,7 @@ from typing import Any, NoReturn
 assert sys.platform == "win32"  # noqa: S101 - makes type checkers skip this file elsewhere
 
 HAS_EMBEDDED_SERVER = False
+HAS_POSIX_SHELL = False
 KILL_TIMEOUT_SECONDS = 0.0
 
 POLL_SECONDS = 0.05

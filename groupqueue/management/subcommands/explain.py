@@ -7,11 +7,11 @@ import re
 from collections.abc import Iterator
 from dataclasses import replace
 
+from groupqueue.common.command_lines import format_command_line
 from groupqueue.common.manage_command import get_program, get_project_options
 from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.conf import get_config
 from groupqueue.core import json_output
-from groupqueue.core.command_lines import format_command_line
 from groupqueue.core.display_names import TASK_TOPICS, abbreviate_ungrouped
 from groupqueue.core.inspection.explanations import Explanation
 from groupqueue.core.inspection.inactive_message_finder import Query

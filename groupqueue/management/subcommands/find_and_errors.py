@@ -7,10 +7,10 @@ import datetime
 from django.core.management.base import CommandError, CommandParser
 
 from groupqueue import conf
+from groupqueue.common.command_lines import format_command_line
 from groupqueue.common.compat import with_old_keys
 from groupqueue.common.time_formats import format_time
 from groupqueue.core import json_output
-from groupqueue.core.command_lines import format_command_line
 from groupqueue.core.inspection.dead_letter_errors import DeadLetterSummary, summarize_dead_letters
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.inspection.error_summary import (

@@ -20,8 +20,8 @@ from groupqueue.actions import (
     topics,
 )
 from groupqueue.actions.base import ActionContext, ActionResult
+from groupqueue.common.command_lines import format_command_line
 from groupqueue.core.calls.common import MAX_LISTED_PER_CALL
-from groupqueue.core.command_lines import format_command_line
 from groupqueue.core.inspection.dead_letter_ids import NO_ENTRY
 from groupqueue.core.inspection.topic_messages import read_unfinished
 from groupqueue.core.operations.groups import count_purgeable

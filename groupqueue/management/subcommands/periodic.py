@@ -5,9 +5,9 @@ from __future__ import annotations
 from django.core.management.base import CommandParser
 
 from groupqueue.actions import scheduled_messages
+from groupqueue.common.command_lines import format_command_line
 from groupqueue.common.time_formats import format_time
 from groupqueue.core import json_output
-from groupqueue.core.command_lines import format_command_line
 from groupqueue.core.periodic_schedules import ScheduleStatus
 from groupqueue.management import output
 from groupqueue.management.base import (

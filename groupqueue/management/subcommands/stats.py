@@ -7,10 +7,10 @@ from typing import Any
 
 from django.core.management.base import CommandParser
 
+from groupqueue.common.command_lines import format_command_line
 from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.conf import get_config
 from groupqueue.core import json_output
-from groupqueue.core.command_lines import format_command_line
 from groupqueue.core.inspection.message_counts import GROUPS_PER_LIST, count_messages
 from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.management import arguments, output

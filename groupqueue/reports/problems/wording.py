@@ -7,8 +7,8 @@ import re
 from django.utils.formats import number_format
 from django.utils.translation import gettext as _
 
+from groupqueue.common.command_lines import format_command_line, format_short_command
 from groupqueue.common.time_formats import format_duration, format_time
-from groupqueue.core.command_lines import format_command_line, format_short_command
 from groupqueue.core.display_names import abbreviate_group, abbreviate_ungrouped
 from groupqueue.core.inspection.snapshot import Snapshot, UnhandledTopic
 from groupqueue.core.inspection.snoozes import SnoozeSummary

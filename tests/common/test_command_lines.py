@@ -9,14 +9,14 @@ import sys
 
 import pytest
 
-from groupqueue.common import manage_command
-from groupqueue.core.command_lines import format_command_line
+from groupqueue.common.command_lines import format_command_line
+from groupqueue.common.system import system
 from groupqueue.management.commands.group_queues import Command
 
 
 @pytest.fixture(autouse=True)
 def _posix_shell(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(manage_command, "HAS_POSIX_SHELL", True)
+    monkeypatch.setattr(system, "HAS_POSIX_SHELL", True)
 
 
 @pytest.mark.parametrize("queue", ["default", "mail"])
@@ -53,7 +53,7 @@ def test_unprintable_name_can_be_pasted(group: str) -> None:
 def test_name_is_quoted_for_the_system_or_replaced(
     group: str, expected: str, monkeypatch: pytest.MonkeyPatch, *, has_posix_shell: bool
 ) -> None:
-    monkeypatch.setattr(manage_command, "HAS_POSIX_SHELL", has_posix_shell)
+    monkeypatch.setattr(system, "HAS_POSIX_SHELL", has_posix_shell)
 
     assert format_command_line("default", "retry", group).endswith(f" retry {expected}")
 
