@@ -333,7 +333,8 @@ def test_drop_keeps_newer_dead_letters_despite_clock_skew_between_shards(
 
     sharded.dead_letter(0, "900-0")
     sharded.dead_letter(1, "5-0")
-    suggested = run_cli("redrive", "5-0@1").stdout.split("`")[1].split()
+    command = run_cli("redrive", "5-0@1").stdout.split("`")[1]
+    suggested = command.partition("group_queues ")[2].split()
     sharded.dead_letter(1, "6-0")
     run_cli(*suggested, "--yes")
     assert sharded.entries == ["6-0@1"]
