@@ -16,7 +16,7 @@ def format_next_call(message: StoredMessage | None, context: PageContext) -> str
 
 
 def describe_continuation(next_call: str = "") -> str:
-    """Say that a group goes on without a message."""
+    """Say that a group continues without a message."""
     text = _("Later messages in its group will run without it, unless the group is paused.")
     if next_call:
         text += " " + _("The next one is %s.") % next_call
