@@ -398,18 +398,18 @@ def _find_reordered(history: History) -> Iterator[str]:
         for earlier in waiting[message.group].values():
             if earlier.number > message.number:
                 break
-            if _must_precede(earlier, message) and not _may_be_restored(history, earlier, message):
+            if _must_precede(earlier, message) and not _may_be_restored(history, earlier):
                 yield f"{message} overtook {earlier}"
                 break
 
 
-def _may_be_restored(history: History, earlier: Publication, later: Publication) -> bool:
-    """Return whether a failover may have restored a message that coalescing had removed."""
-    if history.is_durable and earlier.once:
+def _may_be_restored(history: History, message: Publication) -> bool:
+    """Return whether a failover or a loss may have brought back a superseded message."""
+    if history.is_durable and message.once:
         return False
-    return earlier.coalesces and any(
-        earlier.due_at <= end and start <= history.handled[later][0].at
-        for start, end in history.rolled_back
+    return message.coalesces and any(
+        message.due_at <= end and start <= history.handled[message][0].at
+        for start, end in (*history.rolled_back, *history.losses)
     )
 
 

@@ -21,6 +21,7 @@ from groupqueue.core import calls
 from groupqueue.exceptions import NotConfirmed, ServerUnavailable
 from groupqueue.outbox import queries
 from groupqueue.outbox.durable.checking import Checker
+from groupqueue.outbox.durable.restoring import Restorer
 from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.inbox.pruning import InboxPruner
 from groupqueue.outbox.models import HandledMessages, InboxRecord, KeptMessage
@@ -455,6 +456,30 @@ def test_replay_does_not_run_a_superseded_message_without_once(snapshots) -> Non
     run_until_empty()
 
     assert handled == [2, 2]
+
+
+@pytest.mark.usefixtures("no_cleanup")
+@pytest.mark.parametrize(("once", "expected"), [(False, [1, 0, 1]), (True, [1])])
+def test_pending_survivor_has_the_last_effect_after_a_loss(snapshots, once, expected) -> None:
+    handled = record(once=once, coalesce=True)
+    publish("t", 0, group="group")
+    relay()
+    publish("t", 1, group="group")
+    no_sending = mock.patch.object(BacklogSender, "send_all", return_value=0)
+    with no_sending:
+        run_until_empty()
+    assert count_rows() == (1, 1)
+    snapshots.flush()
+
+    # A worker claims the group after the relay has restored it, and before it sends pending rows.
+    Restorer(KeptRows("default", "default")).restore_now(["group"], get_queue().perform)
+    assert payloads() == [0]
+    with no_sending:
+        run_until_empty()
+    relay()
+    run_until_empty()
+
+    assert handled == expected
 
 
 def test_superseded_message_does_not_take_effect_after_its_survivor(snapshots) -> None:

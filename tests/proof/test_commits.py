@@ -148,6 +148,7 @@ ONE, TWO = [message(1)], [message(1), message(2)]
 PLAIN = {"once": False}
 EDIT = {"kind": "edit", "coalesces": True}
 EDITS = [message(number, **EDIT) for number in (1, 2, 3)]
+PLAIN_EDITS = [edit._replace(once=False) for edit in EDITS]
 SEPARATED_EDITS = [EDITS[0], message(2), EDITS[2]]
 ETA = {"order": "eta", "delay": 5, "due_at": 6}
 DELAY = {"order": "delay", "delay": 5, "due_at": 6, "transaction": 1}
@@ -188,6 +189,13 @@ VIOLATIONS = {
     "reordered edit in a durable queue": History(
         EDITS, effects(3, 2), rolled_back=[(99, 101)], is_durable=True
     ),
+    "reordered once edit despite a flush": History(
+        EDITS, effects(3, 2), losses=[(99, 101)], is_durable=True
+    ),
+    "reordered edit before a flush": History(
+        PLAIN_EDITS, effects(3, 2), losses=[(101, 102)], is_durable=True
+    ),
+    "reordered by a flush": swapped(PLAIN, PLAIN, losses=[(99, 101)], is_durable=True),
     "uncommitted": History(ONE, effects(1, 2)),
     "partial": History(ONE, [Effect(1, 100, is_complete=False)]),
     "early": History([message(1, **DELAY)], [Effect(1, 5.99)]),
@@ -297,6 +305,12 @@ VALID = {
     "superseded": History(EDITS, effects(3)),
     "superseded after a redrive": History(SEPARATED_EDITS, effects(2, 3), dead_lettered={"id-1"}),
     "edit restored by a failover": History(EDITS, effects(3, 2), rolled_back=[(99, 101)]),
+    "edit restored after a flush": History(
+        PLAIN_EDITS,
+        [Effect(3, 90), Effect(2, 100), Effect(3, 101)],
+        losses=[(95, 96)],
+        is_durable=True,
+    ),
     "different groups": swapped({}, {"group": "other"}),
     "concurrent group": swapped({"order": "none"}, {"order": "none"}),
     "redriven": swapped({}, {}, dead_lettered={"id-1"}, verdicts=[dead("skipped")]),
