@@ -77,6 +77,7 @@ def start(
             "MIXED_DATABASE": json.dumps(database.settings(CONN_MAX_AGE=None)),
             "MIXED_CONNECTION": default_server.url,
             "PYTHONPATH": str(ROOT),
+            "PYTHONDONTWRITEBYTECODE": "",  # Otherwise, each process compiles the old release.
         }
         process = subprocess.Popen(
             [sys.executable, "-m", *arguments],
@@ -100,9 +101,9 @@ def add_groups(topic: str, *groups: str) -> None:
         cursor.executemany("INSERT INTO counters VALUES (%s, %s, 0)", [[g, topic] for g in groups])
 
 
-def select(sql: str) -> list[tuple[Any, ...]]:
+def select(sql: str, *parameters: object) -> list[tuple[Any, ...]]:
     with connection.cursor() as cursor:
-        cursor.execute(sql)
+        cursor.execute(sql, parameters)
         return list(cursor.fetchall())
 
 
@@ -112,8 +113,8 @@ def wait_until_handling(*workers: str) -> None:
     expected = set(itertools.product(("old", "new"), workers))
 
     def has_handled_all() -> bool:
-        rows = select("SELECT number, publisher, worker FROM effects WHERE name = 'relayed'")
-        return expected <= {row[1:] for row in rows if row[0] > latest}
+        query = "SELECT publisher, worker FROM effects WHERE name = 'relayed' AND number > %s"
+        return expected <= set(select(query, latest))
 
     wait_until(has_handled_all, f"the workers {workers} to handle relayed messages")
 

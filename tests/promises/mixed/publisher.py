@@ -17,6 +17,8 @@ from django.db import connection, transaction
 from groupqueue import publish
 
 PAUSE_SECONDS = 0.03
+# Without a limit, the publishers outrun the workers on a busy machine.
+MAX_BACKLOG = 20
 
 
 def publish_next(group: str, *, leave_in_outbox: bool) -> None:
@@ -27,6 +29,24 @@ def publish_next(group: str, *, leave_in_outbox: bool) -> None:
         publish(topic, [number, settings.RELEASE], group=group)
         if leave_in_outbox:  # As if the process had died after the commit.
             connection.run_on_commit.clear()
+
+
+def count_backlog() -> int:
+    """Return how many messages of the group "relayed" haven't been handled yet."""
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT n - (SELECT count(*) FROM effects WHERE name = 'relayed')"
+            " FROM counters WHERE name = 'relayed'"
+        )
+        return int(cursor.fetchone()[0])
+
+
+def wait_for_turn() -> bool:
+    """Pause, and wait for the workers to catch up. Return False once stdin is closed."""
+    while not select.select([sys.stdin], [], [], PAUSE_SECONDS)[0]:
+        if count_backlog() < MAX_BACKLOG:
+            return True
+    return False
 
 
 def cycle_groups() -> Iterator[str]:
@@ -40,6 +60,6 @@ def cycle_groups() -> Iterator[str]:
 if __name__ == "__main__":
     django.setup()
     for number, group in enumerate(cycle_groups()):
-        if select.select([sys.stdin], [], [], PAUSE_SECONDS)[0]:
+        if not wait_for_turn():
             break
         publish_next(group, leave_in_outbox=group == "relayed" or number % 7 == 0)
