@@ -78,9 +78,9 @@ test-all: $(DEV) ## Run all tests on every server and transport
 test-long: ## Run the longest tests, including the extended ones that CI leaves out
 	@$(MAKE) --no-print-directory test MARKS=long
 
-test-browser: $(BROWSER) ## Test the admin in Chromium (GROUPQUEUE_TEST_ALL=1 for a large site and all themes)
+test-browser: $(BROWSER) ## Test the admin in Chromium (GROUPQUEUE_TEST_ALL=1 for all tests and themes, on a large site)
 	sh scripts/chromium
-	$(RUN) -m pytest -m browser tests/browser
+	$(RUN) -m pytest -m 'browser$(if $(GROUPQUEUE_TEST_ALL),, and not extended)' tests/browser
 
 test-windows: $(TEST) ## Test on Python for Windows, under wine (WINDOWS_PYTHON=3.11 TESTS=tests/core)
 	sh scripts/wine

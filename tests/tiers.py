@@ -4,7 +4,8 @@ A test is slow if it is marked `slow` or `long`, or needs a database server. Unl
 `quick`, it is also slow if it uses one of `SLOW_FIXTURES` or is in one of `SLOW_PACKAGES`.
 
 If a long test also runs on another database, its cases for MySQL and MariaDB are `extended`, except
-in `MYSQL_FILES`.
+in `MYSQL_FILES`. MariaDB runs the same code as MySQL, so its cases are `extended` there too, except
+in `MARIADB_FILES`.
 """
 
 from __future__ import annotations
@@ -48,6 +49,7 @@ MYSQL_FILES = (
     "tests/outbox/test_inbox.py",
 )
 """These cover the SQL of the outbox, the inbox and the kept rows."""
+MARIADB_FILES = ("tests/outbox/test_databases.py",)
 
 
 def is_slow(item: pytest.Item) -> bool:
@@ -74,8 +76,13 @@ def find_extended(items: list[pytest.Item]) -> list[pytest.Item]:
         for item in on_mysql
         if item.get_closest_marker("long")
         and _get_function_id(item) in covered
-        and not item.nodeid.startswith(MYSQL_FILES)
+        and not _is_required(item)
     ]
+
+
+def _is_required(item: pytest.Item) -> bool:
+    is_mariadb = requires_mariadb.mark in item.iter_markers("skipif")
+    return item.nodeid.startswith(MARIADB_FILES if is_mariadb else MYSQL_FILES)
 
 
 def _needs_mysql(item: pytest.Item) -> bool:

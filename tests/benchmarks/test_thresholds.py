@@ -39,6 +39,7 @@ def test_baseline_lists_every_operation_and_workload() -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
+@pytest.mark.extended
 def test_redis_costs_match_baseline() -> None:
     assert compare_with_baseline([n for n in COUNTED if not guard.needs_database(n)]) == ([], [])
 

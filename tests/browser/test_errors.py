@@ -24,6 +24,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         yield site
 
 
+@pytest.mark.extended
 def test_one_of_two_bugs_is_redriven(sign_in: SignIn) -> None:
     page = sign_in("root")
     errors_url = page.url + "errors/?queue=default"

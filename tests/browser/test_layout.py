@@ -46,6 +46,7 @@ WIDEN_COUNTS = r"""cells => cells.filter(cell => /^[\d,]+$/.test(cell.textConten
 SET_OPEN = "(elements, open) => elements.forEach(element => element.open = open)"
 
 
+@pytest.mark.extended
 def test_no_page_has_clipped_content(sign_in: SignIn) -> None:
     page, clipped = sign_in("root"), {}
     base = page.url.partition("?")[0]

@@ -74,6 +74,7 @@ def test_find_a_run_and_run_it_again(root: Page, own_site: Site) -> None:
     expect(root.locator("#log")).to_contain_text("run-again")
 
 
+@pytest.mark.extended
 def test_failed_tasks_and_a_full_server_are_found_from_the_dashboard(
     root: Page, own_site: Site
 ) -> None:
@@ -122,6 +123,7 @@ def test_investigate_backlog(root: Page) -> None:
     expect(root.get_by_role("heading", name="Group partner-7")).to_be_visible()
 
 
+@pytest.mark.extended
 def test_operator_can_retry_one_group_and_then_resume_all_groups(
     root: Page, own_site: Site
 ) -> None:
@@ -176,6 +178,7 @@ def test_dead_letters_can_be_inspected_redriven_and_deleted(root: Page, own_site
 
 
 @pytest.mark.usefixtures("own_site")
+@pytest.mark.extended
 def test_operator_can_rate_limit_and_pause_a_group(root: Page) -> None:
     search(root, "shelf-12")
     root.get_by_role("link", name="shelf-12", exact=True).first.click()
@@ -208,6 +211,7 @@ def test_status_line_shows_whether_auto_refresh_is_working(root: Page) -> None:
 
 
 @pytest.mark.usefixtures("own_site")
+@pytest.mark.extended
 def test_operator_can_pause_and_resume_a_topic(root: Page) -> None:
     root.get_by_role("link", name="default", exact=True).first.click()
     root.locator("#topics").get_by_role("link", name="stock.sync").click()

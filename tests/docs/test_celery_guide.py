@@ -33,7 +33,7 @@ def shop(project: Project, default_client: redis.Redis, default_server: Server) 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("outbox", [False, True])
+@pytest.mark.parametrize("outbox", [pytest.param(False, marks=pytest.mark.extended), True])
 def test_recipes_with_real_workers(shop: Project, *, outbox: bool):
     settings = f"""# mysite/settings.py, at the end
 for queue in GROUPQUEUE.values():

@@ -120,7 +120,8 @@ def gather_statistics(rows_left: int) -> None:
 
 @ALL_DATABASES
 @pytest.mark.parametrize(
-    "rows_seen", [1, *(pytest.param(n, marks=pytest.mark.long) for n in (0, 2))]
+    "rows_seen",
+    [1, *(pytest.param(n, marks=[pytest.mark.long, pytest.mark.extended]) for n in (0, 2))],
 )
 def test_cost_is_independent_of_the_backlog_and_the_statistics(
     rows_seen, snapshots, monkeypatch

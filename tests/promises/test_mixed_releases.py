@@ -181,11 +181,11 @@ def test_old_and_new_processes_deliver_each_message_once_and_in_order(
     [
         pytest.param("10a58a04", marks=pytest.mark.extended),
         pytest.param("6ef0ffe8", marks=pytest.mark.extended),
-        "f01d80dd",
+        pytest.param("f01d80dd", marks=pytest.mark.extended),
         pytest.param("f5100a06", marks=pytest.mark.extended),
         pytest.param("24ed4299", marks=pytest.mark.extended),
         pytest.param("405f494b", marks=pytest.mark.extended),
-        pytest.param("fad6cfcc", marks=pytest.mark.extended),
+        "fad6cfcc",
     ],
 )
 @requires_postgresql

@@ -423,7 +423,7 @@ def test_run_fails_if_a_feature_was_never_exercised():
 @pytest.mark.parametrize(
     "options",
     [
-        pytest.param(["--seconds=10", "--only=mix"], id="confirmed"),
+        pytest.param(["--seconds=10", "--only=mix"], id="confirmed", marks=pytest.mark.extended),
         pytest.param(["--seconds=10"], id="with interruptions", marks=pytest.mark.extended),
         pytest.param(
             ["--seconds=1", "--durable"],

@@ -152,7 +152,7 @@ def primaries(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Primary
 
 @pytest.mark.long
 @pytest.mark.parametrize("restart", [False, True])
-@pytest.mark.parametrize("victim", [0, 1])
+@pytest.mark.parametrize("victim", [0, pytest.param(1, marks=pytest.mark.extended)])
 @pytest.mark.parametrize(("former", "to"), [(1, 2), (2, 1)])
 def test_failover_at_any_step_preserves_messages(
     primaries: list[Primary], former: int, to: int, victim: int, *, restart: bool

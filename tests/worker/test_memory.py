@@ -13,6 +13,7 @@ from tests.worker.traces import wait_until
 
 pytestmark = [
     pytest.mark.long,
+    pytest.mark.extended,
     pytest.mark.timeout(300),
     requires_linux("reading memory use in /proc"),
 ]

@@ -41,6 +41,8 @@ def list_indexes() -> list[str]:
         return list(connection.introspection.get_constraints(cursor, "notes"))
 
 
+@pytest.mark.long
+@pytest.mark.extended
 @requires_mariadb
 @requires_mysql
 def test_mariadb_and_mysql_repeat_their_own_statements(

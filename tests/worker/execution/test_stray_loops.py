@@ -165,8 +165,8 @@ def use_middleware(harness: WorkerHarness) -> None:
     harness.config.queues[harness.queue] = harness.config.queues[harness.queue] | keys
 
 
-def long(*values: object) -> Any:
-    return pytest.param(*values, marks=pytest.mark.long)
+def extended(*values: object) -> Any:
+    return pytest.param(*values, marks=[pytest.mark.long, pytest.mark.extended])
 
 
 @pytest.mark.parametrize(
@@ -174,16 +174,16 @@ def long(*values: object) -> Any:
     [
         ("once_job", "--concurrency=1"),
         ("async-True", "--concurrency=4"),
-        long("job", "--concurrency=4"),
-        long("async_job", "--concurrency=1"),
-        long("sync-False", "--batch=10"),
-        long("sync-True", "--concurrency=4"),
-        long("async-False", "--batch=10"),
-        long("batch", "--concurrency=1"),
-        long("to-thread", "--concurrency=1"),
-        long("hook", "--concurrency=1"),
-        long("receiver", "--concurrency=1"),
-        long("middleware", "--concurrency=1"),
+        extended("job", "--concurrency=4"),
+        extended("async_job", "--concurrency=1"),
+        extended("sync-False", "--batch=10"),
+        extended("sync-True", "--concurrency=4"),
+        extended("async-False", "--batch=10"),
+        extended("batch", "--concurrency=1"),
+        extended("to-thread", "--concurrency=1"),
+        extended("hook", "--concurrency=1"),
+        extended("receiver", "--concurrency=1"),
+        extended("middleware", "--concurrency=1"),
     ],
 )
 def test_call_that_leaves_a_loop_running_harms_no_other(
