@@ -167,10 +167,6 @@ class ShardClient:
             self.requested_at = requested_at
         self._fetch_number += 1
         settlements = [owned.settlement for owned in finished if owned.settlement]
-        history = b""
-        # A fetch for a wake-up signal leaves trimming the history to the fetch that follows it.
-        if settlements or not self.has_wakeup:
-            history = encode_history(self.config.history, finished, settlements)
         get_reply = self.transport.begin(
             calls.worker.fetch(
                 self._prefix,
@@ -186,7 +182,7 @@ class ShardClient:
                 decode_leases=False,  # The table decodes them later, during the next fetch.
                 # Report the groups that have no further message, so that they aren't extended.
                 mark_last=self.extender.expects_batches and source.max_batch is None,
-                history=history,
+                history=encode_history(self.config.history, finished, settlements),
                 with_places=True,  # Needed to give a lease back without losing its place in line.
                 is_isolated=source.is_isolated,
             )

@@ -179,6 +179,18 @@ def test_concurrent_groups_ignore_coalesce_and_window(harness):
     assert heads(fetch(make_client(harness))) == [0, 1]
 
 
+def test_superseded_messages_are_in_the_history_if_a_wakeup_follows_a_loss(harness):
+    harness.configure(HISTORY={"count": 100})
+    client = make_client(harness)
+    harness.publish_numbered("edit", ["g"], 3)
+    client.record_wakeup()  # As after a loss, no fetch has stored the history's limits yet.
+
+    assert heads(fetch(client)) == [2]
+
+    entries = get_queue(harness.queue).history("g").entries
+    assert [entry.outcome for entry in entries] == ["superseded", "superseded"]
+
+
 def test_superseded_messages_are_not_redelivered_after_crash(harness):
     harness.publish_numbered("edit", ["g"], 6)
     client = make_client(harness, batch=4)
