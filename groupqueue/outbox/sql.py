@@ -64,9 +64,10 @@ def execute(using: str, sql: str, values: Sequence[Any] = (), settings: Settings
             _run(connection, cursor, sql, values, settings)
             return int(cursor.rowcount)
     except Exception:
-        if connection.in_atomic_block:
-            transaction.set_rollback(True, using)
-        raise
+        # Unlike set_rollback(), this makes the error the cause of a TransactionManagementError.
+        # Entering it only after an error saves its cost on every other call.
+        with transaction.mark_for_rollback_on_error(using):
+            raise
 
 
 def insert(using: str, sql: str, values: Sequence[Any]) -> int:

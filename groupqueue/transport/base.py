@@ -133,7 +133,7 @@ class Transport(ABC, Generic[N]):
     @property
     def connection_options(self) -> Mapping[str, Any]:
         """The options passed to each connection, such as `username`."""
-        options: Mapping[str, Any] = self._default_node.client.connection_pool.connection_kwargs
+        options: Mapping[str, Any] = self._default_node.client.get_connection_kwargs()
         return options
 
     def node_of(self, prefix: str) -> Address | None:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from unittest import mock
 
 import pytest
 from django.core.exceptions import SynchronousOnlyOperation
-from django.db import transaction
+from django.db import OperationalError, connection, transaction
 
 from groupqueue import publish, publish_many
 from groupqueue.core.messages import Outgoing
@@ -41,6 +42,21 @@ def test_messages_are_sent_on_commit_and_dropped_on_rollback() -> None:
     assert payloads("other") == [3]
     assert get_queue().peek("group").messages[0].id == first
     assert not OutgoingMessage.objects.exists()
+
+
+@pytest.mark.usefixtures("configure")
+def test_caught_insert_error_is_the_cause_of_the_broken_transaction() -> None:
+    publish("t", 1, group="group")  # Later messages don't have to read the database's name.
+    error = OperationalError("disk I/O error")
+
+    with transaction.atomic():
+        failing = connection.execute_wrapper(mock.Mock(side_effect=error))
+        with failing, pytest.raises(OperationalError):
+            publish("t", 2, group="group")
+        with pytest.raises(transaction.TransactionManagementError) as raised:
+            OutgoingMessage.objects.count()
+
+    assert raised.value.__cause__ is error
 
 
 @pytest.mark.usefixtures("configure")

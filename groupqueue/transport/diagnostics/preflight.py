@@ -155,7 +155,7 @@ def _group_by_client(
 
 
 def _address(client: redis.Redis) -> str:
-    options = client.connection_pool.connection_kwargs
+    options = client.get_connection_kwargs()
     return format_address((options["host"], options["port"]))
 
 

@@ -109,7 +109,7 @@ def is_fake(client: redis.Redis | redis.asyncio.Redis) -> bool:
 def _get_connection_options(client: Any, *, fail_fast: bool) -> dict[str, Any]:
     options = {
         name: value
-        for name, value in client.connection_pool.connection_kwargs.items()
+        for name, value in client.get_connection_kwargs().items()
         if name not in _RETRY_OPTIONS and not name.startswith(POOL_OPTION_PREFIXES)
     }
     for name in ("password", "ssl_password"):

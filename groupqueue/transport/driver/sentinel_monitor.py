@@ -282,7 +282,7 @@ class _Sentinel:
 
     def __init__(self, client: Any) -> None:
         self.client = client
-        options = client.connection_pool.connection_kwargs
+        options = client.get_connection_kwargs()
         self.address = options.get("path") or f"{options.get('host')}:{options.get('port')}"
         self.asked_at = self.failed_at = -math.inf
         self.is_pending = self.is_silent = False
@@ -331,7 +331,7 @@ def _identify(client: Any) -> Hashable:
     """Return the address and credentials of a Sentinel's client."""
     return frozenset(
         (name, str(value))
-        for name, value in client.connection_pool.connection_kwargs.items()
+        for name, value in client.get_connection_kwargs().items()
         if value and name.startswith(("host", "port", "path", "username", "password", "ssl_"))
     )
 

@@ -136,7 +136,7 @@ class Node:
         pipeline.time()
         started, reply, ended = pipeline.execute(raise_on_error=False)
         if not isinstance(started, Exception) and not isinstance(ended, Exception):
-            options = self.client.connection_pool.connection_kwargs
+            options = self.client.get_connection_kwargs()
             address = tuple(options.get(name) for name in ("host", "port", "path"))
             busy_us[address] += _to_microseconds(*ended) - _to_microseconds(*started)
         if isinstance(reply, Exception):
