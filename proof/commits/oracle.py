@@ -398,18 +398,31 @@ def _find_reordered(history: History) -> Iterator[str]:
         for earlier in waiting[message.group].values():
             if earlier.number > message.number:
                 break
-            if _must_precede(earlier, message) and not _may_be_restored(history, earlier):
+            if _must_precede(earlier, message) and not _may_be_restored(history, earlier, message):
                 yield f"{message} overtook {earlier}"
                 break
 
 
-def _may_be_restored(history: History, message: Publication) -> bool:
+def _may_be_restored(history: History, earlier: Publication, later: Publication) -> bool:
     """Return whether a failover or a loss may have brought back a superseded message."""
-    if history.is_durable and message.once:
+    if (history.is_durable and earlier.once) or not _may_be_superseded(history, earlier):
         return False
-    return message.coalesces and any(
-        message.due_at <= end and start <= history.handled[message][0].at
+    restored, overtaking = history.handled[earlier][0], history.handled[later][0]
+    if _may_be_rolled_back(history, earlier.due_at, overtaking.at):
+        return True
+    # A kept row outlives its message, so a loss can restore one that was superseded before it.
+    # Tasks can't read their token, so their due time is the only bound.
+    superseded_at = max(earlier.due_at, overtaking.token / 1_000_000)
+    return history.is_durable and any(
+        superseded_at <= end and start <= restored.at
         for start, end in (*history.rolled_back, *history.losses)
+    )
+
+
+def _may_be_superseded(history: History, message: Publication) -> bool:
+    return message.coalesces and any(
+        other.number > message.number and (other.group, other.kind) == (message.group, message.kind)
+        for other in history.publications.values()
     )
 
 

@@ -195,6 +195,19 @@ VIOLATIONS = {
     "reordered edit before a flush": History(
         PLAIN_EDITS, effects(3, 2), losses=[(101, 102)], is_durable=True
     ),
+    "reordered edit after a flush": History(
+        PLAIN_EDITS,
+        [Effect(3, 100, 99_000_000), Effect(2, 101)],
+        losses=[(95, 96)],
+        is_durable=True,
+    ),
+    "reordered edit before a failover": History(
+        PLAIN_EDITS, [Effect(3, 50), Effect(2, 100)], rolled_back=[(95, 96)]
+    ),
+    "reordered last edit despite a flush": swapped(
+        EDIT | PLAIN, PLAIN, losses=[(99, 101)], is_durable=True
+    ),
+    "reordered last edit despite a failover": swapped(EDIT, {}, rolled_back=[(99, 101)]),
     "reordered by a flush": swapped(PLAIN, PLAIN, losses=[(99, 101)], is_durable=True),
     "uncommitted": History(ONE, effects(1, 2)),
     "partial": History(ONE, [Effect(1, 100, is_complete=False)]),
@@ -307,7 +320,7 @@ VALID = {
     "edit restored by a failover": History(EDITS, effects(3, 2), rolled_back=[(99, 101)]),
     "edit restored after a flush": History(
         PLAIN_EDITS,
-        [Effect(3, 90), Effect(2, 100), Effect(3, 101)],
+        [Effect(3, 97, 94_000_000), Effect(2, 100), Effect(3, 101)],
         losses=[(95, 96)],
         is_durable=True,
     ),
