@@ -4,8 +4,8 @@ A test is slow if it is marked `slow` or `long`, or needs a database server. Unl
 `quick`, it is also slow if it uses one of `SLOW_FIXTURES` or is in one of `SLOW_PACKAGES`.
 
 If a long test also runs on another database, its cases for MySQL and MariaDB are `extended`, except
-in `MYSQL_FILES`. MariaDB runs the same code as MySQL, so its cases are `extended` there too, except
-in `MARIADB_FILES`.
+for `MYSQL_TESTS`. MariaDB runs the same code as MySQL, so its cases of those are `extended` too,
+except for `MARIADB_TESTS`.
 """
 
 from __future__ import annotations
@@ -41,15 +41,20 @@ SLOW_PACKAGES = (
 )
 SERVER_MARKS = [requires_mariadb.mark, requires_mysql.mark, requires_postgresql.mark]
 MYSQL_MARKS = [requires_mariadb.mark, requires_mysql.mark]
-MYSQL_FILES = (
+MYSQL_TESTS = (
+    # The SQL of the outbox, the inbox and the kept rows
     "tests/durable/test_endings.py",
     "tests/durable/test_migrations.py",
     "tests/durable/test_restoring.py",
     "tests/outbox/test_databases.py",
     "tests/outbox/test_inbox.py",
+    # Guarantees that have their own implementation for MySQL
+    "tests/database/test_database_errors.py::test_missing_column_is_transient_until_migrate_ends",
+    "tests/outbox/test_silent_connections.py::test_other_queries_time_out",
+    "tests/worker/execution/test_database_sessions.py::test_interrupted_statement_ends_before_its",
 )
-"""These cover the SQL of the outbox, the inbox and the kept rows."""
-MARIADB_FILES = ("tests/outbox/test_databases.py",)
+"""Prefixes of test ids."""
+MARIADB_TESTS = ("tests/outbox/test_databases.py",)
 
 
 def is_slow(item: pytest.Item) -> bool:
@@ -82,7 +87,7 @@ def find_extended(items: list[pytest.Item]) -> list[pytest.Item]:
 
 def _is_required(item: pytest.Item) -> bool:
     is_mariadb = requires_mariadb.mark in item.iter_markers("skipif")
-    return item.nodeid.startswith(MARIADB_FILES if is_mariadb else MYSQL_FILES)
+    return item.nodeid.startswith(MARIADB_TESTS if is_mariadb else MYSQL_TESTS)
 
 
 def _needs_mysql(item: pytest.Item) -> bool:
