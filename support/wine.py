@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import select
 import shutil
 import signal
 import subprocess
@@ -93,7 +94,7 @@ class Wine:
         assert process.stdin is not None
         assert process.stdout is not None
         process.stdin.close()
-        while chunk := os.read(process.stdout.fileno(), 4096):
+        while chunk := _read_output(process, process.stdout.fileno()):
             sys.stdout.write(chunk.decode("cp1252", "replace"))
             sys.stdout.flush()
         return process.wait()
@@ -130,6 +131,17 @@ def main(directory: str, version: str, *arguments: str) -> int:
         if "GROUPQUEUE_TEST_POSTGRESQL" not in wine.environment:
             wine.environment["GROUPQUEUE_TEST_POSTGRESQL"] = start_postgresql()
         return wine.run(python, *arguments)
+
+
+def _read_output(process: subprocess.Popen[bytes], fd: int) -> bytes:
+    """Return the next output, or nothing after the exit. An orphan may keep the pipe open."""
+    while True:
+        has_exited = process.poll() is not None
+        is_readable = select.select([fd], [], [], 0 if has_exited else 1)[0]
+        if is_readable:
+            return os.read(fd, 4096)
+        if has_exited:
+            return b""
 
 
 if __name__ == "__main__":

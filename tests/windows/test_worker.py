@@ -44,7 +44,11 @@ def find_number(console: Console, label: str) -> int:
 
 @contextlib.contextmanager
 def run_worker(site: Site, *arguments: str) -> Iterator[Console]:
-    """Run a worker within the block, and then check that Ctrl-C stops it."""
+    """Run a worker within the block, and then check that Ctrl-C stops it.
+
+    The block must wait until every new process runs, because wine deadlocks if Ctrl-C reaches a
+    process that it is still creating.
+    """
     with site.start(WORKER, *arguments) as worker:
         yield worker
         worker.type("Ctrl-C")
@@ -55,10 +59,12 @@ def run_worker(site: Site, *arguments: str) -> Iterator[Console]:
 def test_retries_async_tasks_crashes_and_schedules(site: Site):
     site.append("shop/tasks.py", '@task(every=1)\ndef tick(): print("ticked")')
     site.enqueue_at_start("flaky.enqueue(); pause.enqueue(); crash.enqueue()")
+    site.append("shop/tasks.py", 'worker_started.connect(lambda **_: print("is up"), weak=False)')
 
     with run_worker(site, "--processes", "2") as worker:
         for text in ("retried", "awaited", "survived the crash", "ticked"):
             worker.wait_for(text)
+        worker.wait_for(*["is up"] * 3)  # The crashed process has been replaced.
 
 
 def test_timeout_kills_subprocesses(site: Site):
@@ -95,6 +101,8 @@ def test_memory_limit_replaces_the_process(site: Site):
 
     with run_worker(site, "--max-memory-per-child", "350M") as worker:
         worker.wait_for("of memory, which exceeds --max-memory-per-child")
+        site.run("python manage.py shell -c", "from shop.tasks import pause; pause.enqueue()")
+        worker.wait_for("awaited")
 
 
 def test_reload_survives_an_error_and_keeps_the_http_port(site: Site):
@@ -111,7 +119,7 @@ def test_reload_survives_an_error_and_keeps_the_http_port(site: Site):
         site.append("mysite/settings.py", "syntax error")
         worker.wait_for("waiting for a code change")
         settings.write_bytes(original)
-        worker.wait_for("waiting for a code change", BANNER)
+        worker.wait_for("waiting for a code change", BANNER, "ran the new task")
 
         probe = http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_SECONDS)
         with contextlib.closing(probe):
