@@ -7,6 +7,7 @@ injection, and `default_server` is the one configured in the test settings.
 from __future__ import annotations
 
 import gc
+import logging
 import os
 import random
 import shutil
@@ -22,8 +23,9 @@ import pytest_django.fixtures
 import redis
 import redis.asyncio
 from django.db import connections
+from django.dispatch import Signal
 
-from groupqueue import conf, registry
+from groupqueue import conf, registry, signals
 from groupqueue.transport import redaction
 from groupqueue.worker import tasks as worker_tasks
 from support.servers import (
@@ -195,6 +197,21 @@ def _restore_signal_handlers() -> Iterator[None]:
     yield
     for number, handler in previous.items():
         signal.signal(number, handler)
+
+
+@pytest.fixture(autouse=True)
+def _restore_logging() -> Iterator[None]:
+    """Undo `configure_logging`, which a command run by the test may have called."""
+    logger = logging.getLogger("groupqueue")
+    level = logger.level
+    yield
+    if logger.level != level:
+        logger.setLevel(level)
+    for value in vars(signals).values():
+        if isinstance(value, Signal):
+            for (dispatch_uid, _sender), *_ in list(value.receivers):
+                if str(dispatch_uid).startswith("groupqueue.logs."):
+                    value.disconnect(dispatch_uid=dispatch_uid)
 
 
 @pytest.fixture(autouse=True)

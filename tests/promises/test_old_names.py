@@ -34,6 +34,7 @@ def test_table_lists_every_old_name():
     assert table == RENAMES
 
 
+@pytest.mark.slow
 def test_manual_uses_no_old_names_outside_the_table():
     patterns = []
     for owner, renames in RENAMES.items():
