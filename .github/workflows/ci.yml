@@ -71,3 +71,4 @@ jobs:
         with:
           python-version: "3.12"
       - run: make demo test
+      - run: .venv/bin/python -m pytest tests/docs/test_production.py -k manual_can_be_followed

@@ -74,7 +74,6 @@ def test_only_commands_that_need_redis_fail_in_production_without_its_url(projec
     assert not (project.directory / ".groupqueue").exists()
 
 
-@pytest.mark.quick
 @pytest.mark.timeout(600)
 def test_manual_can_be_followed_in_one_project(
     project: Project, default_server: Server, tmp_path: Path, request: pytest.FixtureRequest
