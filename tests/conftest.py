@@ -201,7 +201,7 @@ def _restore_signal_handlers() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def _restore_logging() -> Iterator[None]:
-    """Undo `configure_logging`, which a command run by the test may have called."""
+    """Restore the log level, and disconnect the log receivers of a worker command."""
     logger = logging.getLogger("groupqueue")
     level = logger.level
     yield

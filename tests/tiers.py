@@ -51,7 +51,10 @@ MYSQL_TESTS = (
     # Guarantees that have their own implementation for MySQL
     "tests/database/test_database_errors.py::test_missing_column_is_transient_until_migrate_ends",
     "tests/outbox/test_silent_connections.py::test_other_queries_time_out",
-    "tests/worker/execution/test_database_sessions.py::test_interrupted_statement_ends_before_its",
+    (
+        "tests/worker/execution/test_database_sessions.py"
+        "::test_interrupted_statement_ends_before_its_group_continues"
+    ),
 )
 """Prefixes of test ids."""
 MARIADB_TESTS = ("tests/outbox/test_databases.py",)

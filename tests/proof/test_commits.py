@@ -320,6 +320,12 @@ VALID = {
     "edit restored by a failover": History(EDITS, effects(3, 2), rolled_back=[(99, 101)]),
     "edit restored after a flush": History(
         PLAIN_EDITS,
+        [Effect(3, 90), Effect(2, 100), Effect(3, 101)],
+        losses=[(95, 96)],
+        is_durable=True,
+    ),
+    "edit restored while its survivor was running": History(
+        PLAIN_EDITS,
         [Effect(3, 97, 94_000_000), Effect(2, 100), Effect(3, 101)],
         losses=[(95, 96)],
         is_durable=True,
