@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime
+import itertools
+import math
 from typing import Any
 
 import pytest
@@ -13,8 +16,10 @@ from groupqueue.core import calls
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.outbox import queries
-from groupqueue.outbox.durable import controls, journal
+from groupqueue.outbox.durable import controls, journal, state
+from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.models import QueueState
+from groupqueue.outbox.sliced_flows import SlicedFlow
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.redis import RedisTransport
@@ -198,6 +203,74 @@ def test_loss_while_many_controls_are_mirrored_or_restored_loses_none(
         relay()
 
     assert len(set(default_client.hkeys(paused)) - {b"late"}) == 700
+
+
+def suspend_mirror_pass(*, after_calls: int) -> SlicedFlow | None:
+    """Return another relay's unfinished pass, or None if it needs no more than that many calls."""
+    flow = SlicedFlow(controls.Mirror(KeptRows("default", "default")).run_pass)
+    for _ in range(after_calls + 1):  # The first slice only prepares the first call.
+        flow.run(get_transport(), deadline=0)
+        if not flow.is_suspended:
+            return None
+    return flow
+
+
+def finish_mirror_pass(flow: SlicedFlow) -> None:
+    with contextlib.suppress(ServerUnavailable):  # Its marker may have been lost.
+        flow.run(get_transport(), deadline=math.inf)
+
+
+@pytest.mark.parametrize("shards", [1, 2])
+@pytest.mark.parametrize("is_first_pass", [True, False])
+def test_pass_that_continues_after_a_loss_restores_the_current_controls(
+    configure, snapshots, shards, is_first_pass
+) -> None:
+    """A relay that loses its turn continues its pass when it next leads, which a loss can cause."""
+    configure(SHARDS=shards)
+    queue, groups = get_queue(), [MOVING, STAYING]
+    for count in itertools.count():
+        snapshots.flush()
+        QueueState.objects.exclude(name=state.PROVENANCE).delete()
+        queue.stop()
+        if not is_first_pass:
+            relay()
+            snapshots.flush()
+        flow = suspend_mirror_pass(after_calls=count)
+        if flow is None:
+            break
+        relay()
+        queue.start()
+        for group in groups:
+            queue.pause(group)
+        relay()
+        snapshots.flush()
+        queue.snapshot()  # Restores the layout, whose loss would make the pass start again.
+
+        finish_mirror_pass(flow)
+        relay()
+
+        assert set(paused_groups()) == set(groups), count
+        assert queue.snapshot().stopped_since is None, count
+    assert count > 3 * shards
+
+
+def test_outdated_pass_does_not_undo_a_resume_after_a_loss(snapshots) -> None:
+    queue = get_queue()
+    publish_range(1)
+    relay()
+    snapshots.flush()
+    flow = suspend_mirror_pass(after_calls=0)
+    assert flow
+    queue.pause("group")
+    relay()
+    snapshots.flush()
+    publish("t", 1, group="group")
+    assert queue.resume("group")
+
+    finish_mirror_pass(flow)
+    relay()
+
+    assert paused_groups() == {}
 
 
 @pytest.mark.parametrize("has_seen_new_shard", [True, False])

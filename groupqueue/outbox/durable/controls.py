@@ -148,6 +148,12 @@ class Mirror:
         # Each step of a marker is a write, which an idle shard should be spared.
         preview = yield self._read_page(prefix, marker=None, saved=saved)
         if _may_have_lost_controls(saved, preview):
+            # Start the marker before reading the mirror. Otherwise, a pass that was suspended
+            # for a long time could restore outdated controls after a later loss.
+            status = yield calls.durable.mark(prefix, marker)
+            Marker.verify(status)
+            if self._read_saved(shard) != saved:  # Another relay has updated the mirror meanwhile.
+                return
             yield from self._restore(prefix, marker, saved)
         else:
             has_changes = yield from self._look_for_changes(prefix, saved, preview)
@@ -268,6 +274,10 @@ class Mirror:
                 elif name not in changes and belongs_to_shard(name):
                     changes[name] = None  # An operator has removed the control.
         return changes
+
+    def _read_saved(self, shard: int) -> _Saved:
+        stored = state.read(self._rows.using, self._queue, [_get_token_name(shard)])
+        return _get_saved(stored, shard)
 
     def _read_page(
         self, prefix: str, marker: Marker | None, saved: _Saved, cursor: str = ""
