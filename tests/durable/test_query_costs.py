@@ -137,6 +137,7 @@ def test_cost_is_independent_of_the_backlog_and_the_statistics(
     publish_many(Outgoing("t", 0, group=f"idle-{n}", delay=3600) for n in range(ROWS // 2))
     fill_other_tables()
     relay(table)
+    relay(table)  # Rows that were sent while a check was suspended wait for the next check.
     detector = IdleDetector("default", "default")
     detector.is_idle([b"unchanged"])
     reminders = [publish("t", 0, group="deep", delay=3600) for _ in range(3)]
