@@ -405,25 +405,27 @@ def _find_reordered(history: History) -> Iterator[str]:
 
 def _may_be_restored(history: History, earlier: Publication, later: Publication) -> bool:
     """Return whether a failover or a loss may have brought back a superseded message."""
-    if (history.is_durable and earlier.once) or not _may_be_superseded(history, earlier):
+    successor = _find_superseding(history, earlier)
+    if successor is None or (history.is_durable and earlier.once):
         return False
     restored, overtaking = history.handled[earlier][0], history.handled[later][0]
-    if _may_be_rolled_back(history, earlier.due_at, overtaking.at):
+    if _may_be_rolled_back(history, successor.due_at, overtaking.at):
         return True
-    # A kept row outlives its message, so a loss can restore one that was superseded before it.
-    # Tasks can't read their token, so their due time is the only bound.
-    superseded_at = max(earlier.due_at, overtaking.token / 1_000_000)
+    # A kept row or a stalled sender can bring back a message that was superseded before the loss.
     return history.is_durable and any(
-        superseded_at <= end and start <= restored.at
+        successor.due_at <= end and start <= restored.at
         for start, end in (*history.rolled_back, *history.losses)
     )
 
 
-def _may_be_superseded(history: History, message: Publication) -> bool:
-    return message.coalesces and any(
-        other.number > message.number and (other.group, other.kind) == (message.group, message.kind)
-        for other in history.publications.values()
-    )
+def _find_superseding(history: History, message: Publication) -> Publication | None:
+    """Return the next message in the group if it can supersede this one."""
+    if not message.coalesces:
+        return None
+    for other in history.publications.values():
+        if other.group == message.group and other.number > message.number:
+            return other if other.kind == message.kind else None
+    return None
 
 
 def _must_precede(earlier: Publication, later: Publication) -> bool:

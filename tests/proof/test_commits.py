@@ -149,6 +149,7 @@ PLAIN = {"once": False}
 EDIT = {"kind": "edit", "coalesces": True}
 EDITS = [message(number, **EDIT) for number in (1, 2, 3)]
 PLAIN_EDITS = [edit._replace(once=False) for edit in EDITS]
+LATE_EDITS = [EDITS[0], EDITS[1]._replace(due_at=50)]
 SEPARATED_EDITS = [EDITS[0], message(2), EDITS[2]]
 ETA = {"order": "eta", "delay": 5, "due_at": 6}
 DELAY = {"order": "delay", "delay": 5, "due_at": 6, "transaction": 1}
@@ -195,11 +196,14 @@ VIOLATIONS = {
     "reordered edit before a flush": History(
         PLAIN_EDITS, effects(3, 2), losses=[(101, 102)], is_durable=True
     ),
-    "reordered edit after a flush": History(
-        PLAIN_EDITS,
-        [Effect(3, 100, 99_000_000), Effect(2, 101)],
-        losses=[(95, 96)],
-        is_durable=True,
+    "reordered edit whose successor follows a flush": History(
+        PLAIN_EDITS, effects(3, 2), losses=[(2.1, 2.9)], is_durable=True
+    ),
+    "reordered edit whose successor follows a failover": History(
+        LATE_EDITS, effects(2, 1), rolled_back=[(5, 6)]
+    ),
+    "reordered edit before another topic despite a failover": History(
+        SEPARATED_EDITS, effects(2, 1, 3), rolled_back=[(99, 101)]
     ),
     "reordered edit before a failover": History(
         PLAIN_EDITS, [Effect(3, 50), Effect(2, 100)], rolled_back=[(95, 96)]
@@ -318,6 +322,12 @@ VALID = {
     "superseded": History(EDITS, effects(3)),
     "superseded after a redrive": History(SEPARATED_EDITS, effects(2, 3), dead_lettered={"id-1"}),
     "edit restored by a failover": History(EDITS, effects(3, 2), rolled_back=[(99, 101)]),
+    "edit sent again by a stalled process": History(
+        [*PLAIN_EDITS[:2], message(3, due_at=97)],
+        [Effect(2, 90), Effect(3, 98, 97_500_000), Effect(1, 99)],
+        losses=[(95, 96)],
+        is_durable=True,
+    ),
     "edit restored after a flush": History(
         PLAIN_EDITS,
         [Effect(3, 90), Effect(2, 100), Effect(3, 101)],
