@@ -12,6 +12,7 @@ import redis
 from django.db import connections
 
 from groupqueue import Outgoing, handlers, publish_many, registry
+from groupqueue.core import calls
 from groupqueue.outbox import queries
 from groupqueue.outbox.durable import keeper
 from groupqueue.outbox.models import KeptCheckpoint, KeptMessage, OutgoingMessage
@@ -149,6 +150,12 @@ def record(topic: str = "t", **options: Any) -> list[Any]:
     handled: list[Any] = []
     handlers.handler(topic, **options)(lambda delivery: handled.append(delivery.payload))
     return handled
+
+
+def record_loss() -> None:
+    """Make the shard detect a loss, as a worker's next heartbeat would."""
+    queue = get_queue()
+    queue.perform(calls.worker.unregister(queue.prefix, "worker", evidence="5 0 99 5"))
 
 
 def new_relay(name: str = "relay") -> TableRelay:

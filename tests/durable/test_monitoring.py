@@ -6,7 +6,6 @@ import pytest
 from django.db import OperationalError
 
 from groupqueue import get_queue
-from groupqueue.core import calls
 from groupqueue.outbox.backlog import get_backlog
 from groupqueue.outbox.durable import missing
 from groupqueue.outbox.durable.restoring import Restorer
@@ -14,7 +13,7 @@ from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.reports.problems import find_problems
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
-from tests.durable.conftest import ALL_DATABASES, publish_range, record, relay
+from tests.durable.conftest import ALL_DATABASES, publish_range, record, record_loss, relay
 
 
 def read_problems() -> dict[str, str]:
@@ -45,11 +44,6 @@ def test_lost_messages_are_a_problem_until_they_are_restored(snapshots, monkeypa
     record()
     run_until_empty()
     assert "restore-pending" not in read_problems()  # The finished rows still exist.
-
-
-def record_loss() -> None:
-    queue = get_queue()
-    queue.perform(calls.worker.unregister(queue.prefix, "worker", evidence="5 0 99 5"))
 
 
 @ALL_DATABASES

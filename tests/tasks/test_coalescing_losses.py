@@ -17,9 +17,12 @@ from groupqueue.outbox.models import OutgoingMessage
 from groupqueue.queues import get_queue
 from groupqueue.tasks import cancel
 from groupqueue.testing import run_until_empty
+from groupqueue.transport.connections import get_transport
+from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.execution import exactly_once
+from support.servers import wait_until
 from tests.configuration import configure_queue
-from tests.durable.conftest import count_rows, relay
+from tests.durable.conftest import count_rows, record_loss, relay
 from tests.tasks.job_helpers import define_jobs, plan
 from tests.worker.local_worker import LocalWorker
 
@@ -163,3 +166,62 @@ def test_superseded_message_runs_if_its_survivor_is_lost_for_good(
     run_until_empty()
 
     assert handled == ["replicated"]
+
+
+def wait_for_next_millisecond(client: Any) -> None:
+    """Let the server's time advance, because ids decide the order within a millisecond."""
+
+    def read_ms() -> int:
+        seconds, microseconds = client.time()
+        return int(seconds * 1000 + microseconds // 1000)
+
+    started_ms = read_ms()
+    wait_until(lambda: read_ms() > started_ms, "the next millisecond")
+
+
+@pytest.mark.parametrize("once", [False, True])
+def test_stalled_sender_does_not_replace_a_newer_call_after_a_loss(
+    define, default_client, once
+) -> None:
+    jobs = define_jobs(define, group="g", once=once)
+    with mock.patch.object(
+        RedisTransport, "perform", autospec=True, side_effect=RedisTransport.perform
+    ) as perform:
+        jobs.job.enqueue(1)
+    made = [call.args[1] for call in perform.call_args_list]
+    [stalled_call] = [call for call in made if call.script == "publish_with"]
+    jobs.job.enqueue(2)
+    run_until_empty()
+    relay()
+    default_client.flushdb()
+    record_loss()
+    jobs.job.enqueue(3)
+    wait_for_next_millisecond(default_client)
+
+    get_transport().perform(stalled_call)
+    run_until_empty()
+
+    assert jobs.calls == ([2, 3] if once else [2, 3, 1])
+
+
+@pytest.mark.parametrize(("once", "is_lost"), [(False, False), (True, False), (True, True)])
+def test_call_that_commits_last_supersedes_a_call_with_a_newer_id(
+    define, default_client, once, is_lost
+) -> None:
+    jobs = define_jobs(define, group="g", once=once)
+    jobs.job.enqueue(1)
+    slow_row = OutgoingMessage.objects.get()
+    OutgoingMessage.objects.all().delete()
+    default_client.flushdb()
+    jobs.job.enqueue(2)
+    relay()
+    wait_for_next_millisecond(default_client)
+    slow_row.save()
+    relay()
+    if is_lost:
+        default_client.flushdb()
+        relay()
+
+    run_until_empty()
+
+    assert jobs.calls == [1]

@@ -26,14 +26,8 @@ end
 
 --@define may_have_lost_mark
 -- Return whether a task's `merged` field may have expired while it was a dead letter, or been lost with Redis's data.
+--@include predates_loss
 local function may_have_lost_mark(shard, id)
-  if redis.call("EXISTS", shard.prefix .. ":redriven:" .. id) == 1 then return true end
-  local enqueued_ms = tonumber("0x" .. string.sub(id, 1, 12)) or 0 -- A UUIDv7 starts with its time.
-  -- `loss` describes the last detected loss of data, and `replayed` the last restore of messages from the database.
-  -- Both are "<number> <time in ms>".
-  for _, event in ipairs(redis.call("HMGET", shard.prefix .. ":meta", "loss", "replayed")) do
-    local at_ms = string.match(event or "", " (%d+)$")
-    if at_ms and enqueued_ms <= tonumber(at_ms) then return true end
-  end
-  return false
+  local was_redriven = redis.call("EXISTS", shard.prefix .. ":redriven:" .. id) == 1
+  return was_redriven or predates_loss(shard, id)
 end

@@ -38,6 +38,20 @@ local function read_data_loss(shard)
   return tonumber(id), is_recent and tonumber(detected_ms) or 0
 end
 
+--@define predates_loss
+-- Return whether a message's id was created before the shard's last known loss of data.
+--@include try_read
+local function predates_loss(shard, id)
+  local created_ms = tonumber("0x" .. string.sub(id, 1, 12)) or 0 -- A UUIDv7 starts with its time.
+  -- `loss` describes the last detected loss of data, and `replayed` the last restore of messages from the database.
+  -- Both are "<number> <time in ms>".
+  for _, event in ipairs(try_read("HMGET", shard.prefix .. ":meta", "loss", "replayed") or {}) do
+    local at_ms = string.match(event or "", " (%d+)$")
+    if at_ms and created_ms <= tonumber(at_ms) then return true end
+  end
+  return false
+end
+
 --@define read_watermark
 -- Return the number at the start of a `meta` field, or 0.
 --@include is_timestamp

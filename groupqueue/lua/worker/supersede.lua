@@ -52,6 +52,7 @@
 --@lazy link_tasks
 --@lazy mark_merged
 --@include is_kept
+--@lazy predates_loss
 local FIRST_LEASE_OFFSET = 4
 local ARGUMENTS_PER_LEASE = 10
 local LINK_COST = 10 -- Linking a task takes this many times the work of removing a message.
@@ -77,15 +78,22 @@ local function was_redriven(element)
   return redis.call("EXISTS", prefix .. ":redriven:" .. string.sub(element, 1, ID_LENGTH)) == 1
 end
 
-local function is_older(id, published_ms, previous_id, previous_published_ms)
-  if published_ms ~= previous_published_ms then return published_ms < previous_published_ms end
-  -- Order messages from the same millisecond by id, but only if both ids are UUIDv7. Other clients may use
-  -- random ids.
+-- Other clients may use random ids, which say nothing about age.
+local function has_older_id(id, previous_id)
   return id < previous_id and is_uuid7(id) and is_uuid7(previous_id)
 end
 
+local function is_older(request, id, published_ms, previous_id, previous_published_ms)
+  if published_ms < previous_published_ms then return true end
+  if not has_older_id(id, previous_id) then return false end
+  if published_ms == previous_published_ms then return true end
+  -- After a loss, a stalled sender can store a finished message again, with a new publish time. With `tracks_ids`, the
+  -- inbox reveals such a message, and restored messages must merge as they did before the loss.
+  return not request.tracks_ids and predates_loss(shard, id)
+end
+
 -- Return whether a stored message may replace `previous`, the message before it in its group.
-local function can_supersede(element, previous, any_order)
+local function can_supersede(request, element, previous)
   local id = string.sub(element, 1, ID_LENGTH)
   local previous_id = string.sub(previous, 1, ID_LENGTH)
   local published_ms, expires_ms = parse_timestamps(element)
@@ -96,7 +104,9 @@ local function can_supersede(element, previous, any_order)
   -- database would restore the replaced message after a loss, it must restore the survivor too.
   if not is_kept(shard, id) and is_kept(shard, previous_id) then return false end
   -- A delayed or redriven message can be behind a newer one, which it must not replace.
-  if not any_order and is_older(id, published_ms, previous_id, previous_published_ms) then return false end
+  if not request.any_order and is_older(request, id, published_ms, previous_id, previous_published_ms) then
+    return false
+  end
   if published_ms > previous_published_ms then return true end
   -- The times don't prove that the message is newer. Its position does, unless it was redriven.
   return not was_redriven(element)
@@ -137,7 +147,7 @@ local function read_candidates(request, head)
   shard.lease_budget = shard.lease_budget - added * cost
   local first_candidate = elements[2]
   for index = 2, #elements do
-    if not can_supersede(elements[index], elements[index - 1], request.any_order) then return row end
+    if not can_supersede(request, elements[index], elements[index - 1]) then return row end
     -- can_replace_head never removes a redriven message that follows the head. Offer that message alone, so that it
     -- becomes the head first. Otherwise, the worker would choose a later survivor and be rejected every time.
     local is_second_candidate = index == 3
