@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import Iterator
 from typing import Any
@@ -17,9 +18,12 @@ from groupqueue import get_queue, publish
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.outbox import queries
 from groupqueue.outbox.durable import checking, keeper, status
+from groupqueue.outbox.durable.restoring import Restorer
+from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.inbox.pruning import InboxPruner
 from groupqueue.outbox.models import DatabaseName, InboxRecord, KeptMessage
 from groupqueue.outbox.senders.keeping import KeepingDisposal
+from groupqueue.outbox.sliced_flows import SlicedFlow
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from tests.durable.conftest import (
@@ -385,6 +389,28 @@ def test_running_relay_waits_while_a_dump_is_loaded(configure, copy_database, ca
 
     assert payloads() == []
     assert "rows_inherited" in logged_actions(caplog)
+
+
+def test_restore_that_was_suspended_while_a_dump_was_loaded_sends_none_of_its_rows(
+    configure, copy_database, snapshots
+) -> None:
+    publish("t", "production", group="group")
+    relay()
+    production = dump()
+    copy_database()
+    configure(PREFIX="staging")
+    assert run_cli("kept-rows", "discard", "--all", "--yes").code == 0
+    publish("t", "staging", group="group")
+    relay()
+    snapshots.flush()
+    flow = SlicedFlow(lambda: Restorer(KeptRows("default", "default")).restore(["group"]))
+    flow.run(get_transport(), deadline=0)
+    load(production)
+
+    with pytest.raises(ServerUnavailable, match="replaced"):
+        flow.run(get_transport(), deadline=math.inf)
+
+    assert payloads() == []
 
 
 @pytest.mark.usefixtures("kept_at_once")

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, ScriptCall
 from groupqueue.core.calls.durable import MAX_KEPT_PER_CALL, Controls, Marker, Rest
-from groupqueue.exceptions import ServerOutOfMemory
+from groupqueue.exceptions import ServerOutOfMemory, ServerUnavailable
 from groupqueue.outbox import queries
 from groupqueue.outbox.durable import controls, provenances, state
 from groupqueue.outbox.durable.rows import GroupFailure, KeptRows, Listed
@@ -47,6 +47,8 @@ class Restorer:
         self._failures = Failures(rows.config.name, rows.using, "restore group", rows.check_access)
         self._mirror: KeptRows | None = None
         """The database that has the mirrored controls, or None if they must not be restored."""
+        self._provenance: state.Provenance | None = None
+        """The database's provenance when the current restore began."""
         self._last_inherited = 0
         """The primary key up to which kept rows came from another database, or 0."""
         self._max_rows = MAX_KEPT_PER_CALL
@@ -109,6 +111,7 @@ class Restorer:
         """Find out which rows, and whether the controls, came from another environment."""
         rows = self._rows
         inherited = yield from provenances.establish(rows, provenances.read(rows))
+        self._provenance = provenances.read(rows)  # `establish` may have replaced it.
         self._last_inherited = inherited.kept if inherited else 0
         mirror = controls.get_mirror_rows(rows)
         if mirror.using == rows.using:
@@ -136,6 +139,9 @@ class Restorer:
         marker = Marker()
         status = yield calls.durable.mark(prefix, marker)
         Marker.verify(status)
+        # If a dump was loaded while this flow was suspended, any row may now be inherited.
+        if provenances.read(self._rows) != self._provenance:
+            raise ServerUnavailable("the database was replaced while messages were being restored")
 
         # Halve the list until its rows fit in one call, or only one group is left. Paging through
         # many groups at once would make the database sort all of their rows for every page.
