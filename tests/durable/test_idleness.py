@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
@@ -18,7 +19,14 @@ from groupqueue.outbox.models import KeptMessage
 from groupqueue.outbox.senders import commit
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
-from tests.durable.conftest import ALL_DATABASES, count_rows, get_check_number, payloads, record
+from tests.durable.conftest import (
+    ALL_DATABASES,
+    count_rows,
+    get_check_number,
+    new_relay,
+    payloads,
+    record,
+)
 
 
 class Poller:
@@ -181,3 +189,30 @@ def test_follower_asks_again_when_the_lease_may_have_expired(clock, default_clie
     follower.poll()
 
     assert follower.table.is_leader
+
+
+@pytest.mark.parametrize("slices", [1, 2, 3])
+def test_finishing_an_outdated_pass_does_not_count_as_a_full_poll(
+    poller, snapshots, monkeypatch, slices
+) -> None:
+    replica = snapshots.save()  # It names the poller as the leader.
+    with monkeypatch.context() as patch:
+        patch.setattr("groupqueue.outbox.durable.keeper.SLICE_SECONDS", -math.inf)
+        patch.setattr(relay, "MAX_POLL_SECONDS", -1)
+        for _ in range(slices):
+            poller.table.poll()
+    poller.table.resign()
+    other = new_relay("other")
+    other.poll()
+    poller.poll()
+    assert not poller.table.is_leader
+    get_queue().pause("group")
+    publish("t", 0, group="group")
+    for _ in range(3):
+        other.poll()
+    snapshots.restore(replica)
+
+    for _ in range(2):
+        poller.poll(seconds=4)
+
+    assert (payloads(), get_queue().explain("group").group.state) == ([0], "paused")
