@@ -273,6 +273,67 @@ def test_outdated_pass_does_not_undo_a_resume_after_a_loss(snapshots) -> None:
     assert paused_groups() == {}
 
 
+def test_first_pass_that_continues_after_a_failover_does_not_hide_the_loss(snapshots) -> None:
+    for count in itertools.count():
+        snapshots.flush()
+        QueueState.objects.exclude(name=state.PROVENANCE).delete()
+        flow = suspend_mirror_pass(after_calls=count)
+        if flow is None:
+            break
+        replica = snapshots.save()  # It has the pass's marker.
+        get_queue().pause("group")
+        relay()
+        snapshots.restore(replica)
+
+        finish_mirror_pass(flow)
+        relay()
+
+        assert list(paused_groups()) == ["group"], count
+    assert count > 3
+
+
+def test_outdated_pass_does_not_mirror_a_retired_shard(configure, snapshots) -> None:
+    get_queue().stop()
+    relay()
+    reshard(3)
+    get_queue().snapshot()  # Learns the layout.
+    flow = suspend_mirror_pass(after_calls=0)
+    assert flow
+    while not QueueState.objects.filter(name=state.get_name(state.MIRROR_TOKEN, 1)).exists():
+        flow.run(get_transport(), deadline=0)
+    reshard(1)
+    get_queue().snapshot()
+    relay()  # Forgets the retired shards.
+
+    finish_mirror_pass(flow)
+    get_queue().start()
+    relay()
+    snapshots.flush()
+    relay()
+    reshard(3)
+    configure(SHARDS=3)
+    relay()
+
+    assert [shard.stopped_since for shard in get_queue().snapshot().shards] == [None] * 3
+
+
+def test_outdated_pass_restores_by_the_layout_of_its_calls(snapshots) -> None:
+    for group in (MOVING, STAYING):
+        get_queue().pause(group)
+    relay()
+    flow = suspend_mirror_pass(after_calls=0)
+    assert flow
+    reshard(2)
+    get_queue().snapshot()  # Learns the layout.
+    snapshots.flush()
+
+    finish_mirror_pass(flow)
+    for _ in range(2):
+        relay()
+
+    assert set(paused_groups()) == {MOVING, STAYING}
+
+
 @pytest.mark.parametrize("has_seen_new_shard", [True, False])
 def test_controls_follow_their_groups_to_other_shards(
     configure, snapshots, has_seen_new_shard

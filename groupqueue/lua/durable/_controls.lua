@@ -8,8 +8,8 @@
 
 --@define has_controls
 -- Return whether the shard has all controls that were mirrored with `mirror_token`. The `meta` field
--- `controls <database>` lists the token that was last known to be saved, and then any later tokens. The result is
--- true for "", which means that the shard has never been mirrored.
+-- `controls <database>` lists the token that was last known to be saved, or zeros if none was, and then any later
+-- tokens. The result is true for "", which means that the shard has never been mirrored.
 local function has_controls(shard, database, mirror_token)
   local TIME_DIGITS = 12
   local tokens = redis.call("HGET", shard.prefix .. ":meta", "controls " .. database) or ""

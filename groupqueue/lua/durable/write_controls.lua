@@ -15,6 +15,7 @@
 --@include advance_marker
 --@include apply_controls
 local MAX_MIRROR_TOKENS = 16
+local BEFORE_ALL_TOKENS = "000000000000" -- A token's time, which has_controls compares.
 
 local marker = ARGV[1]
 local step = tonumber(ARGV[2])
@@ -32,8 +33,10 @@ if new_token == "" then return { "ok" } end
 -- List the saved token first, and then the later tokens, any of which a relay may yet save. Tokens sort by time.
 local meta = shard.prefix .. ":meta"
 local field = "controls " .. database
-local tokens = {}
-if saved ~= "" then tokens[1] = saved end
+-- Another relay may have saved a first token meanwhile. If only a later token were listed, has_controls would conclude
+-- that the database has gone back in time, and miss a loss.
+if saved == "" then saved = BEFORE_ALL_TOKENS end
+local tokens = { saved }
 for other in string.gmatch(redis.call("HGET", meta, field) or "", "%S+") do
   if other > saved and other ~= new_token then tokens[#tokens + 1] = other end
 end

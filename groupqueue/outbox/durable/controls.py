@@ -141,6 +141,10 @@ class Mirror:
     def _synchronize(self, stored: Mapping[bytes, Any], prefix: str) -> Flow[None]:
         """Restore a shard's controls if it may have lost any, and then mirror what it has."""
         shard = self._shards.number(prefix)
+        # The calls below are routed with this layout, even if the process learns of a newer one.
+        layout = self._shards.layout
+        if shard >= layout.in_use:  # Resharding has retired the shard since the pass began.
+            return
         saved = _get_saved(stored, shard)
         # The marker ensures that the shard only gets a new token if it still has everything that
         # was restored and read.
@@ -154,15 +158,20 @@ class Mirror:
             Marker.verify(status)
             if self._read_saved(shard) != saved:  # Another relay has updated the mirror meanwhile.
                 return
-            yield from self._restore(prefix, marker, saved)
+            yield from self._restore(prefix, layout, marker, saved)
         else:
             has_changes = yield from self._look_for_changes(prefix, saved, preview)
             if not has_changes:
                 return
-        yield from self._update_mirror(prefix, marker, stored, preview)
+        yield from self._update_mirror(prefix, layout, marker, stored, preview)
 
     def _update_mirror(
-        self, prefix: str, marker: Marker, stored: Mapping[bytes, Any], preview: ControlPage | None
+        self,
+        prefix: str,
+        layout: Layout,
+        marker: Marker,
+        stored: Mapping[bytes, Any],
+        preview: ControlPage | None,
     ) -> Flow[None]:
         """Scan a shard's controls under the marker, give the shard a new token, and save both.
 
@@ -184,7 +193,8 @@ class Mirror:
         yield from self._store_token(prefix, marker, saved, token)
         old = stored.get(_get_token_name(shard))
         new = _Saved(token, mirrored_ms=first_page.now_ms, digest=scan.digest)
-        self._save(shard, old, new, scan.controls)
+        changes = self._compare_with_mirror(shard, layout, scan.controls)
+        self._save(shard, old, new, changes)
 
     def _look_for_changes(self, prefix: str, saved: _Saved, first_page: ControlPage) -> Flow[bool]:
         """If a scan is due, return whether the shard's controls differ from the mirror."""
@@ -211,9 +221,8 @@ class Mirror:
         contents = repr((self._shards.layout.stored, sorted(controls.items())))
         return _Scan(controls, queries.get_digest(contents.encode()))
 
-    def _restore(self, prefix: str, marker: Marker, saved: _Saved) -> Flow[None]:
+    def _restore(self, prefix: str, layout: Layout, marker: Marker, saved: _Saved) -> Flow[None]:
         """Send a shard its mirrored controls, and then the token that says it has them all."""
-        layout = self._shards.layout
         shard = self._shards.number(prefix)
         database = self._rows.database
         # A shard that has never been mirrored gets the queue-wide controls of shard 0.
@@ -238,20 +247,20 @@ class Mirror:
         )
         Marker.verify(status)
 
-    def _save(self, shard: int, old: object, new: _Saved, controls: Mapping[bytes, str]) -> None:
+    def _save(
+        self, shard: int, old: object, new: _Saved, changes: Mapping[bytes, str | None]
+    ) -> None:
         """Save a shard's token and controls, unless another relay has replaced the `old` token."""
         using = self._rows.using
-        changes = self._compare_with_mirror(shard, controls)
         with query_timeout(connections[using]), transaction.atomic(using=using):
             is_replaced = state.replace(using, self._queue, _get_token_name(shard), old, list(new))
             if is_replaced:
                 state.write(using, self._queue, changes)
 
     def _compare_with_mirror(
-        self, shard: int, controls: Mapping[bytes, str]
+        self, shard: int, layout: Layout, controls: Mapping[bytes, str]
     ) -> dict[bytes, str | None]:
         """Return the writes that make the mirror match a shard's controls. None deletes a name."""
-        layout = self._shards.layout
         queue_wide_names = _get_queue_wide_names(shard)
 
         def belongs_to_shard(name: bytes) -> bool:
