@@ -204,8 +204,9 @@ def test_stalled_sender_does_not_replace_a_newer_call_after_a_loss(
     assert jobs.calls == ([2, 3] if once else [2, 3, 1])
 
 
-@pytest.mark.parametrize(("once", "is_lost"), [(False, False), (True, False), (True, True)])
-def test_call_that_commits_last_supersedes_a_call_with_a_newer_id(
+@pytest.mark.parametrize("once", [False, True])
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_call_that_commits_last_runs_last_despite_its_older_id(
     define, default_client, once, is_lost
 ) -> None:
     jobs = define_jobs(define, group="g", once=once)
@@ -224,4 +225,4 @@ def test_call_that_commits_last_supersedes_a_call_with_a_newer_id(
 
     run_until_empty()
 
-    assert jobs.calls == [1]
+    assert jobs.calls == ([2, 1] if is_lost and not once else [1])
