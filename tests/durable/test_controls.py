@@ -247,6 +247,8 @@ def test_pass_that_continues_after_a_loss_restores_the_current_controls(
         queue.snapshot()  # Restores the layout, whose loss would make the pass start again.
 
         finish_mirror_pass(flow)
+        if count == 0:  # No shard has been visited yet, so this pass must restore them all.
+            assert set(paused_groups()) == set(groups)
         relay()
 
         assert set(paused_groups()) == set(groups), count

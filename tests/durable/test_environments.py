@@ -17,7 +17,8 @@ from django.db import connection, transaction
 from groupqueue import get_queue, publish
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.outbox import queries
-from groupqueue.outbox.durable import checking, keeper, status
+from groupqueue.outbox.durable import checking, keeper, provenances, status
+from groupqueue.outbox.durable.controls import Mirror
 from groupqueue.outbox.durable.restoring import Restorer
 from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.inbox.pruning import InboxPruner
@@ -391,10 +392,11 @@ def test_running_relay_waits_while_a_dump_is_loaded(configure, copy_database, ca
     assert "rows_inherited" in logged_actions(caplog)
 
 
-def test_restore_that_was_suspended_while_a_dump_was_loaded_sends_none_of_its_rows(
+def test_flows_that_were_suspended_while_a_dump_was_loaded_restore_nothing_from_it(
     configure, copy_database, snapshots
 ) -> None:
     publish("t", "production", group="group")
+    get_queue().stop()
     relay()
     production = dump()
     copy_database()
@@ -403,14 +405,33 @@ def test_restore_that_was_suspended_while_a_dump_was_loaded_sends_none_of_its_ro
     publish("t", "staging", group="group")
     relay()
     snapshots.flush()
-    flow = SlicedFlow(lambda: Restorer(KeptRows("default", "default")).restore(["group"]))
-    flow.run(get_transport(), deadline=0)
+    rows = KeptRows("default", "default")
+    mirror_pass = SlicedFlow(Mirror(rows).run_pass)
+    restore = SlicedFlow(lambda: Restorer(rows).restore(["group"]))
+    for flow in (mirror_pass, restore):
+        flow.run(get_transport(), deadline=0)
     load(production)
 
+    mirror_pass.run(get_transport(), deadline=math.inf)
     with pytest.raises(ServerUnavailable, match="replaced"):
-        flow.run(get_transport(), deadline=math.inf)
+        restore.run(get_transport(), deadline=math.inf)
 
-    assert payloads() == []
+    assert (payloads(), get_queue().snapshot().stopped_since) == ([], None)
+
+
+@pytest.mark.usefixtures("kept_at_once")
+def test_restore_continues_after_the_relay_has_recorded_a_new_redis(configure) -> None:
+    publish_range(2)
+    relay()
+    configure(PREFIX="moved")
+    rows = KeptRows("default", "default")
+    restore = SlicedFlow(lambda: Restorer(rows).restore(["group"]))
+    restore.run(get_transport(), deadline=0)
+    provenances.refresh(rows, provenances.read(rows))
+
+    restore.run(get_transport(), deadline=math.inf)
+
+    assert payloads() == [0, 1]
 
 
 @pytest.mark.usefixtures("kept_at_once")

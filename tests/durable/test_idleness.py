@@ -202,14 +202,13 @@ def test_finishing_an_outdated_pass_does_not_count_as_a_full_poll(
         for _ in range(slices):
             poller.table.poll()
     poller.table.resign()
-    other = new_relay("other")
-    other.poll()
-    poller.poll()
-    assert not poller.table.is_leader
+    with mock.patch.object(poller.table, "_request_turn", return_value=False):
+        poller.poll()
     get_queue().pause("group")
     publish("t", 0, group="group")
+    other = new_relay("other")
     for _ in range(3):
-        other.poll()
+        other.poll(leader_only=False)
     snapshots.restore(replica)
 
     for _ in range(2):

@@ -156,8 +156,12 @@ class Mirror:
             # for a long time could restore outdated controls after a later loss.
             status = yield calls.durable.mark(prefix, marker)
             Marker.verify(status)
-            if self._read_saved(shard) != saved:  # Another relay has updated the mirror meanwhile.
+            provenance = stored.get(state.PROVENANCE)
+            names = [state.PROVENANCE, _get_token_name(shard)]
+            stored = state.read(self._rows.using, self._queue, names)
+            if provenances.suggests_dump(self._rows, provenance, stored.get(state.PROVENANCE)):
                 return
+            saved = _get_saved(stored, shard)
             yield from self._restore(prefix, layout, marker, saved)
         else:
             has_changes = yield from self._look_for_changes(prefix, saved, preview)
@@ -283,10 +287,6 @@ class Mirror:
                 elif name not in changes and belongs_to_shard(name):
                     changes[name] = None  # An operator has removed the control.
         return changes
-
-    def _read_saved(self, shard: int) -> _Saved:
-        stored = state.read(self._rows.using, self._queue, [_get_token_name(shard)])
-        return _get_saved(stored, shard)
 
     def _read_page(
         self, prefix: str, marker: Marker | None, saved: _Saved, cursor: str = ""

@@ -126,6 +126,14 @@ def has_other_redis(rows: KeptRows, stored: Provenance) -> bool:
     return stored["redis"] != _identify_redis(rows)
 
 
+def suggests_dump(rows: KeptRows, old: Provenance | None, new: Provenance | None) -> bool:
+    """Return whether a dump may have been loaded between two readings of the provenance."""
+    if new == old:
+        return False
+    # The provenance also changes when this environment stores or refreshes its own.
+    return new is None or has_other_redis(rows, new) or get_inherited(new) != get_inherited(old)
+
+
 def is_new_copy(rows: KeptRows, stored: Provenance) -> Flow[bool]:
     """Return whether the stored provenance is that of another environment. Nothing is written."""
     if not has_other_redis(rows, stored):

@@ -140,7 +140,7 @@ class Restorer:
         status = yield calls.durable.mark(prefix, marker)
         Marker.verify(status)
         # If a dump was loaded while this flow was suspended, any row may now be inherited.
-        if provenances.read(self._rows) != self._provenance:
+        if provenances.suggests_dump(self._rows, self._provenance, provenances.read(self._rows)):
             raise ServerUnavailable("the database was replaced while messages were being restored")
 
         # Halve the list until its rows fit in one call, or only one group is left. Paging through
