@@ -592,7 +592,12 @@ def _find_rate_gaps(
 
 def _find_unheld(control: str, history: History) -> Iterator[str]:
     for hold in history.holds:
-        if hold.control != control or _may_be_rolled_back(history, hold.requested_at, hold.start):
+        # After a loss, new messages can run until the control is back, even once they are kept.
+        may_follow_loss = any(
+            hold.requested_at <= end and start <= hold.start
+            for start, end in (*history.rolled_back, *history.losses)
+        )
+        if hold.control != control or may_follow_loss:
             continue
         for message_id in hold.message_ids:
             if any(

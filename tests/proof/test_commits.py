@@ -290,7 +290,8 @@ VIOLATIONS = {
         92, 101, losses=[(90, 91), (96, 98)], rolled_back=[(96.1, 97)]
     ),
     "unpaused": held("pause", 55),
-    "unpaused by a flush": held("pause", 55, losses=[(49, 53)]),
+    "unpaused by a flush": held("pause", 55, losses=[(51, 53)]),
+    "unpaused after an earlier flush": held("pause", 55, losses=[(45, 47)]),
     "unpaused by a later snapshot": held("pause", 55, rolled_back=[(51, 53)]),
     "unstopped": held("stop", 55, losses=[(51, 53)]),
     "uncancelled": cancelled("False"),
@@ -377,6 +378,7 @@ VALID = {
     ),
     "claimed before a stop": held("stop", 49),
     "claimed after a resume": held("pause", 61),
+    "published after a pause was flushed": held("pause", 55, losses=[(48.5, 49)]),
     "pause rolled back": held("pause", 55, rolled_back=[(47, 49)]),
     "cancelled": cancelled("True"),
     "not cancelled after a fault": cancelled("False", at=61, due_at=66),
