@@ -592,14 +592,15 @@ def _find_rate_gaps(
 
 def _find_unheld(control: str, history: History) -> Iterator[str]:
     for hold in history.holds:
-        # After a loss, new messages can run until the control is back, even once they are kept.
-        may_follow_loss = any(
-            hold.requested_at <= end and start <= hold.start
-            for start, end in (*history.rolled_back, *history.losses)
-        )
-        if hold.control != control or may_follow_loss:
+        if hold.control != control or _may_be_rolled_back(history, hold.requested_at, hold.start):
             continue
+        is_lost_early = any(
+            hold.requested_at <= end and start <= hold.start for start, end in history.losses
+        )
         for message_id in hold.message_ids:
+            # After a loss, a new message can run until the control is back, even once it is kept.
+            if is_lost_early and history.by_id[message_id].due_at >= hold.requested_at:
+                continue
             if any(
                 hold.start < at < hold.end for at in history.evidence.get_claim_times(message_id)
             ):

@@ -152,10 +152,11 @@ def record(topic: str = "t", **options: Any) -> list[Any]:
     return handled
 
 
-def record_loss() -> None:
-    """Make the shard detect a loss, as a worker's next heartbeat would."""
+def record_loss(shard: int = 0) -> None:
+    """Make a shard detect a loss, as a worker's next heartbeat would."""
     queue = get_queue()
-    queue.perform(calls.worker.unregister(queue.prefix, "worker", evidence="5 0 99 5"))
+    prefix = queue.shards.prefix(shard)
+    queue.perform(calls.worker.unregister(prefix, "worker", evidence="5 0 99 5"))
 
 
 def new_relay(name: str = "relay") -> TableRelay:

@@ -220,6 +220,7 @@ def finish_mirror_pass(flow: SlicedFlow) -> None:
         flow.run(get_transport(), deadline=math.inf)
 
 
+@ALL_DATABASES
 @pytest.mark.parametrize("shards", [1, 2])
 @pytest.mark.parametrize("is_first_pass", [True, False])
 def test_pass_that_continues_after_a_loss_restores_the_current_controls(

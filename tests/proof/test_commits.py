@@ -109,10 +109,11 @@ def changed(claimed_at=100, *, due_at=0, seen_at=(), **options):
     return History([message(1)], rows, changes=changes, unchanged=unchanged, **options)
 
 
-def held(control, claimed_at, **options):
+def held(control, claimed_at, published_at=1, **options):
     call = Call(("id-1",), pid=7, start=claimed_at, end=100, token=int(claimed_at * 1e6))
     holds = [Hold(control, ["id-1"], requested_at=48, start=50, end=60)]
-    return History(ONE, effects(1), holds=holds, evidence=Evidence([call]), **options)
+    messages = [message(1, due_at=published_at)]
+    return History(messages, effects(1), holds=holds, evidence=Evidence([call]), **options)
 
 
 def cancelled(outcome, *, at=50, due_at=56):
@@ -290,8 +291,11 @@ VIOLATIONS = {
         92, 101, losses=[(90, 91), (96, 98)], rolled_back=[(96.1, 97)]
     ),
     "unpaused": held("pause", 55),
-    "unpaused by a flush": held("pause", 55, losses=[(51, 53)]),
-    "unpaused after an earlier flush": held("pause", 55, losses=[(45, 47)]),
+    "unpaused by a flush": held("pause", 55, losses=[(49, 53)]),
+    "unpaused new message and a later flush": held("pause", 55, published_at=49, losses=[(51, 53)]),
+    "unpaused new message after an earlier flush": held(
+        "pause", 55, published_at=49, losses=[(45, 47)]
+    ),
     "unpaused by a later snapshot": held("pause", 55, rolled_back=[(51, 53)]),
     "unstopped": held("stop", 55, losses=[(51, 53)]),
     "uncancelled": cancelled("False"),
@@ -378,7 +382,7 @@ VALID = {
     ),
     "claimed before a stop": held("stop", 49),
     "claimed after a resume": held("pause", 61),
-    "published after a pause was flushed": held("pause", 55, losses=[(48.5, 49)]),
+    "published after a pause was flushed": held("pause", 55, published_at=49, losses=[(48.5, 49)]),
     "pause rolled back": held("pause", 55, rolled_back=[(47, 49)]),
     "cancelled": cancelled("True"),
     "not cancelled after a fault": cancelled("False", at=61, due_at=66),

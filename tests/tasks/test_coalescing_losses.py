@@ -20,9 +20,10 @@ from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker.execution import exactly_once
-from support.servers import wait_until
+from support.servers import wait_for_next_ms
 from tests.configuration import configure_queue
 from tests.durable.conftest import count_rows, record_loss, relay
+from tests.shards.conftest import group_in_shard
 from tests.tasks.job_helpers import define_jobs, plan
 from tests.worker.local_worker import LocalWorker
 
@@ -168,22 +169,14 @@ def test_superseded_message_runs_if_its_survivor_is_lost_for_good(
     assert handled == ["replicated"]
 
 
-def wait_for_next_millisecond(client: Any) -> None:
-    """Let the server's time advance, because ids decide the order within a millisecond."""
-
-    def read_ms() -> int:
-        seconds, microseconds = client.time()
-        return int(seconds * 1000 + microseconds // 1000)
-
-    started_ms = read_ms()
-    wait_until(lambda: read_ms() > started_ms, "the next millisecond")
-
-
 @pytest.mark.parametrize("once", [False, True])
+@pytest.mark.parametrize(("keyword", "shards"), [("def", 1), ("async def", 2)])
 def test_stalled_sender_does_not_replace_a_newer_call_after_a_loss(
-    define, default_client, once
+    define, default_client, settings, *, once, keyword, shards
 ) -> None:
-    jobs = define_jobs(define, group="g", once=once)
+    configure_queue(settings, OUTBOX=True, DURABLE=True, SHARDS=shards)
+    jobs = define_jobs(define, keyword, group=group_in_shard(shards - 1, of=shards), once=once)
+    relay()  # Stores the layout, so that the first call isn't rejected.
     with mock.patch.object(
         RedisTransport, "perform", autospec=True, side_effect=RedisTransport.perform
     ) as perform:
@@ -194,9 +187,9 @@ def test_stalled_sender_does_not_replace_a_newer_call_after_a_loss(
     run_until_empty()
     relay()
     default_client.flushdb()
-    record_loss()
+    record_loss(shard=shards - 1)
     jobs.job.enqueue(3)
-    wait_for_next_millisecond(default_client)
+    wait_for_next_ms(default_client)  # Within a millisecond, the ids would decide.
 
     get_transport().perform(stalled_call)
     run_until_empty()
@@ -216,7 +209,7 @@ def test_call_that_commits_last_runs_last_despite_its_older_id(
     default_client.flushdb()
     jobs.job.enqueue(2)
     relay()
-    wait_for_next_millisecond(default_client)
+    wait_for_next_ms(default_client)  # Within a millisecond, the ids would decide.
     slow_row.save()
     relay()
     if is_lost:
