@@ -43,7 +43,7 @@ class _Snapshot(NamedTuple):
     """The fields are ordered so that the greatest snapshot is the one to report."""
 
     age_transactions: int
-    is_provenance: bool
+    is_cause: bool
     """Whether other sessions inherit their age from this one, which is therefore the cause."""
     age_seconds: int
     holder: str
@@ -58,10 +58,10 @@ def find_old_snapshot(using: str, *, allow_backup: bool = False) -> str:
     max_seconds = MAX_BACKUP_SECONDS if allow_backup else MAX_AGE_SECONDS
     too_old = []
     for query in _QUERIES.get(connections[using].vendor, ()):
-        for holder, transactions, is_provenance, seconds_if_known in _try_select(using, query):
+        for holder, transactions, is_cause, seconds_if_known in _try_select(using, query):
             seconds = seconds_if_known or 0
             if transactions > MAX_AGE_TRANSACTIONS or seconds > max_seconds:
-                too_old.append(_Snapshot(transactions, is_provenance, int(seconds), holder))
+                too_old.append(_Snapshot(transactions, is_cause, int(seconds), holder))
     if not too_old:
         return ""
     oldest = max(too_old)

@@ -191,7 +191,7 @@ def _targets_task(request: Cancellation) -> bool:
 
 def _may_project_cancel(queue: str, request: Cancellation) -> bool:
     """Return whether the message is a task that hasn't taken effect. Others need an operator."""
-    return _targets_task(request) and not _has_committed(queue, request.id)
+    return _targets_task(request) and not _is_recorded(queue, request.id)
 
 
 def _find_row(queue: str, message_id: str) -> _Row | None:
@@ -211,8 +211,8 @@ def _find_row(queue: str, message_id: str) -> _Row | None:
     return None
 
 
-def _has_committed(queue: str, message_id: str) -> bool:
-    """Return whether a `once` task has taken effect. After a crash, its message still waits."""
+def _is_recorded(queue: str, message_id: str) -> bool:
+    """Return whether the inbox has ended a `once` task. After a crash, its message still waits."""
     for using in get_outbox_databases(queue):
         from groupqueue.outbox.inbox.queries import has_record  # noqa: PLC0415 - imports models
 

@@ -22,7 +22,7 @@ from groupqueue.outbox.inbox import queries as inbox_queries
 from groupqueue.outbox.models import HandledMessages, InboxRecord, OutgoingMessage
 from groupqueue.testing import run_until_empty
 from groupqueue.worker.execution.exactly_once import STALE_READS_HINT
-from groupqueue.worker.execution.inbox import is_committed
+from groupqueue.worker.execution.inbox import is_recorded
 from tests.outbox.inbox_helpers import (
     commit_without_ack,
     database,  # noqa: F401 - a fixture
@@ -83,7 +83,7 @@ def test_crashed_message_is_undecided_while_its_transaction_may_commit(*, commit
 
     def check() -> bool | None:
         with ThreadPoolExecutor(1) as pool:
-            answer = pool.submit(is_committed, "default", deliveries[0])
+            answer = pool.submit(is_recorded, "default", deliveries[0])
             pool.submit(connections.close_all)
         return answer.result()
 
@@ -250,7 +250,7 @@ def test_stuck_handler_does_not_block_the_redelivery(width: int | None) -> None:
     assert effects() == [1, 2]
 
 
-def test_transaction_is_committed_when_autocommit_is_off(database: Database) -> None:
+def test_transaction_is_recorded_when_autocommit_is_off(database: Database) -> None:
     declare(lambda: publish("other", None, group="next"))
     publish("add", 1, group="group")
     connection.close()

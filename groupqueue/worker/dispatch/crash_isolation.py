@@ -221,8 +221,8 @@ class Quarantine:
         """Apply the policy to a prepared message that crashed or timed out, unless it committed."""
         call = HandlerCall.of([owned])
         handler = call.handler
-        is_committed, ending = _read_inbox(call)
-        if is_committed is None:
+        is_recorded, ending = _read_inbox(call)
+        if is_recorded is None:
             log.warning(
                 "Group %r is waiting until the database shows whether its message committed",
                 owned.lease.group,
@@ -232,7 +232,7 @@ class Quarantine:
         elif ending:  # As for a success, run no more of the project's code, which may crash again.
             _clear_evidence_when_settled(owned)
             self._table.resolve(owned, _repeat_ending(call, ending))
-        elif is_committed:
+        elif is_recorded:
             _clear_evidence_when_settled(owned)
             # Only tasks have `get_result`. Their acknowledgement also stores a result.
             result = handler.get_result(call.deliveries[0]) if handler.get_result else None
@@ -340,8 +340,8 @@ def _read_inbox(call: HandlerCall) -> tuple[bool | None, Ending | None]:
     try:
         from groupqueue.worker.execution import inbox  # noqa: PLC0415 - optional app
 
-        is_committed = inbox.is_committed(using, call.deliveries[0])
-        return is_committed, inbox.read_ending(using, call.deliveries[0]) if is_committed else None
+        is_recorded = inbox.is_recorded(using, call.deliveries[0])
+        return is_recorded, inbox.read_ending(using, call.deliveries[0]) if is_recorded else None
     except Exception as error:
         log.warning(
             "Could not check whether a message that crashed had committed: %s",

@@ -201,7 +201,7 @@ def _may_have_committed(
 
     delivery = Delivery(lease, config.codec.decode(lease.payload), config.name)
     try:
-        if inbox.is_committed(using, delivery) is not False:  # None means unknown.
+        if inbox.is_recorded(using, delivery) is not False:  # None means unknown.
             return True
         return inbox.has_any_run(using, config.name, replaced_ids)
     except Exception:  # The head's own call reports that the database is unavailable.

@@ -60,7 +60,7 @@ def record_ending(
     """
     delivery = call.get_unfinished(finished)[0]
     try:
-        is_recorded = _write_ending(call, delivery, outcome, error)
+        is_written = _write_ending(call, delivery, outcome, error)
     except (AlreadyDeclined, TaskCancelled) as earlier:
         return earlier
     except Exception as cause:
@@ -73,7 +73,7 @@ def record_ending(
         )
         unrecorded.__cause__ = cause  # It decides whether this is an outage.
         return unrecorded
-    if not is_recorded:  # The call has committed after all, here or in another worker.
+    if not is_written:  # The call has committed after all, here or in another worker.
         call.record_commit()
         _recover_result(call)
     return error
@@ -134,7 +134,7 @@ def recover_commit(call: HandlerCall) -> bool:
     return call.is_committed
 
 
-def is_committed(using: str, delivery: Delivery) -> bool | None:
+def is_recorded(using: str, delivery: Delivery) -> bool | None:
     """Return whether an earlier delivery of a message has a record, or None if it may get one.
 
     The connection stays open. The dispatcher, which calls this, applies CONN_MAX_AGE to it.
@@ -153,7 +153,7 @@ def has_any_run(using: str, queue: str, message_ids: Sequence[str]) -> bool:
 
 
 def read_ending(using: str, delivery: Delivery) -> inbox_queries.Ending | None:
-    """Return the ending of a message for which `is_committed` is true, or None if it succeeded."""
+    """Return the ending of a message for which `is_recorded` is true, or None if it succeeded."""
     with autocommit(using):
         return inbox_queries.read_endings(using, delivery.queue, [delivery.id]).get(delivery.id)
 
