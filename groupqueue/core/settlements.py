@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import re
 from typing import Literal, NamedTuple
 
@@ -19,6 +20,29 @@ PAUSE_MARK = "\npaused "
 """Separates a message's label from the paused topic that its group waits for."""
 _LEASED_ALONE = -1  # Replaces the number of leased messages if `Lease.is_alone` is true.
 _SCORE = re.compile(rb"-?(?:inf|\d+(?:\.\d+)?(?:e[-+]?\d+)?)")
+
+
+class Note(enum.StrEnum):
+    """What a settlement's `note` says. Scripts receive these values, apart from the last two."""
+
+    NONE = ""
+    OUTAGE = "outage"
+    """The retry follows a transient error."""
+    SNOOZE = "snooze"
+    SPLIT = "split"
+    QUARANTINE = "quarantine"
+    """The message must run in the isolation process."""
+    CANCEL = "cancel"
+    """A cancelled task has stopped. Redis removes it instead of delivering it again."""
+    CANCEL_FAILED = "cancel failed"
+    """Like CANCEL, but after another error. The task may have had effects, and keeps its key."""
+    UNHANDLED = enum.auto()
+    """The note is a topic that the worker has no handler for."""
+    PAUSED = enum.auto()
+    """The note is a label, followed by `PAUSE_MARK` and a paused topic."""
+
+
+_KEYWORDS = {note.value: note for note in Note}
 
 
 class TaskSuccess(NamedTuple):
@@ -102,7 +126,7 @@ class Settlement(NamedTuple):
             InvalidArgument: If the delay is invalid.
         """
         delay = str(to_milliseconds(delay_seconds, "delay"))
-        note = "outage" if is_outage else ""
+        note = Note.OUTAGE.value if is_outage else ""
         return cls("retry", lease, delay, truncate_for_storage(error), done, note)
 
     @classmethod
@@ -170,12 +194,12 @@ class Settlement(NamedTuple):
     @classmethod
     def split(cls, lease: Lease, *, done: int = 0) -> Settlement:
         """Like `release()`, but the unfinished messages are then leased one at a time."""
-        return cls("release", lease, "0", done=done, note="split")
+        return cls("release", lease, "0", done=done, note=Note.SPLIT.value)
 
     @classmethod
     def snooze(cls, lease: Lease, delay_seconds: float, *, done: int = 0) -> Settlement:
         """Like `release()`, but also record when the message was first snoozed."""
-        return cls.release(lease, delay_seconds, done=done)._replace(note="snooze")
+        return cls.release(lease, delay_seconds, done=done)._replace(note=Note.SNOOZE.value)
 
     @classmethod
     def unhandled(cls, lease: Lease, delay_seconds: float, topic: str) -> Settlement:
@@ -231,13 +255,12 @@ class Settlement(NamedTuple):
     @property
     def is_split(self) -> bool:
         """Whether this was created by `split()`, rather than for a topic of that name."""
-        # `unhandled()` puts the topic in `note`, but always sets `error` too.
-        return self.note == "split" and not self.error
+        return read_note(self) is Note.SPLIT
 
     @property
     def is_cancel(self) -> bool:
         """Whether this removes a task because it was cancelled."""
-        return self.note in ("cancel", "cancel failed") and not self.error  # See `is_split`.
+        return read_note(self) in (Note.CANCEL, Note.CANCEL_FAILED)
 
     @property
     def span(self) -> str:
@@ -271,6 +294,15 @@ class Settled(NamedTuple):
 
     word: Literal["ok", "stale", "moved"]
     left: int
+
+
+def read_note(settlement: Settlement) -> Note:
+    """Return what a settlement's note says, as `lua/worker/_outcomes.lua` reads it."""
+    if not settlement.note:
+        return Note.NONE
+    if settlement.outcome == "release" and settlement.error:  # A topic can be named "split".
+        return Note.UNHANDLED
+    return _KEYWORDS.get(settlement.note, Note.PAUSED)
 
 
 def format_details(topic: str, traceback: str, project_frame: str = "") -> str:

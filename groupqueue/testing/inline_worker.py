@@ -21,7 +21,7 @@ from groupqueue.conf import get_config
 from groupqueue.core import calls
 from groupqueue.core.calls.worker import FetchResult
 from groupqueue.core.messages import TIERS
-from groupqueue.core.settlements import PAUSE_MARK, Settled, Settlement
+from groupqueue.core.settlements import Note, Settled, Settlement, read_note
 from groupqueue.database import savepoints
 from groupqueue.exceptions import (
     GroupQueueError,
@@ -339,7 +339,7 @@ class _InlineWorker:
         report_settlement(self._table, owned, settled, reply)
         if settled.word == "ok":
             self._processed += settlement.done
-            if PAUSE_MARK in settlement.note:
+            if read_note(settlement) is Note.PAUSED:
                 self._unhandled.add(owned.lease.key)
             has_error = error is not None or settlement.error
             is_given_back = settlement.outcome == "release" and not has_error

@@ -10,25 +10,29 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from groupqueue import conf, signals
+from groupqueue import signals
 from groupqueue.common.command_lines import format_command_line
 from groupqueue.common.manage_command import quote_argument
 from groupqueue.common.time_formats import format_duration
 from groupqueue.core.delivery import Delivery
-from groupqueue.core.retries import UNLIMITED_ATTEMPTS
-from groupqueue.core.settlements import Settlement
 from groupqueue.core.text_formatting import format_error, truncate
 from groupqueue.core.tracebacks import trim_traceback
-from groupqueue.exceptions import HandlerTimeout, Reject, Retry, UnknownTask
-from groupqueue.handlers import Handler
+from groupqueue.exceptions import HandlerTimeout, Reject, Retry, TaskCancelled
 from groupqueue.worker import console, log_escaping, log_thread
 from groupqueue.worker.attempt_table import NO_VALUE, AttemptTable, create_table
-from groupqueue.worker.call import CallResult, HandlerCall, call_abandoned, call_ended
-from groupqueue.worker.execution.failures import get_retry_seconds
+from groupqueue.worker.call import (
+    AttemptOutcome,
+    CallResult,
+    HandlerCall,
+    call_abandoned,
+    call_ended,
+)
 from groupqueue.worker.logs import describe_halt
 from groupqueue.worker.options import WorkerOptions
 
 MAX_ERROR_LENGTH = 200
+_TIME_LIMITS = {"max_block": "max_block", "retry_for": "retry_for", "outage": "TRANSIENT_RETRY_FOR"}
+"""The option behind each reason for which a message is exhausted with attempts left."""
 
 
 def install(options: WorkerOptions) -> None:
@@ -49,7 +53,6 @@ class AttemptLines:
         """Start printing, in place of the Tasks framework's own lines."""
         call_ended.connect(self._on_call_ended, weak=False)
         call_abandoned.connect(self._on_call_abandoned, weak=False)
-        signals.message_failed.connect(self._on_failed, weak=False)
         signals.message_expired.connect(self._on_expired, weak=False)
         signals.group_halted.connect(self._on_halted, weak=False)
         signals.message_dead.connect(self._on_dead, weak=False)
@@ -60,59 +63,32 @@ class AttemptLines:
     def _on_call_ended(self, call: HandlerCall, result: CallResult, **_: object) -> None:
         if result.finished:
             self._print_attempt(result.finished, "succeeded", result.seconds)
-        settlement = result.settlement
         unfinished = call.get_unfinished(result.finished)
-        if settlement is None or not unfinished:
-            return
-        error = result.error
-        delay_seconds = get_retry_seconds(settlement)
         blamed = unfinished[:1]
-        if result.is_cancelled:
-            failure = error if settlement.note == "cancel failed" else None
-            self._print_attempt(blamed, "cancelled", result.seconds, error=failure)
-        elif result.is_declined:
-            self._print_attempt(blamed, "declined", result.seconds, type(error).__name__)
-        elif result.is_split:
-            detail = "retrying in smaller batches"
-            self._print_attempt(unfinished, "failed", result.seconds, detail, error)
-        elif settlement.note == "snooze":
-            detail = f"runs again {_format_delay(delay_seconds or 0)}"
-            self._print_attempt(blamed, "snoozed", result.seconds, detail)
-        elif isinstance(error, HandlerTimeout):
-            count = _count_timeouts(call.handler, blamed[0], error, blamed[0].crashes + 1)
-            detail = _describe_attempt(count, delay_seconds)
-            self._print_attempt(blamed, "timed out", result.seconds, detail)
-        elif error is not None:
-            count = _count_failures(call.handler, blamed[0], error, settlement)
-            detail = _describe_attempt(count, delay_seconds)
-            self._print_attempt(blamed, "failed", result.seconds, detail, error)
-        # Otherwise, the lease was lost or the worker has a bug. Both have a log record.
+        outcome, seconds, error = result.outcome, result.seconds, result.error
+        delay = _format_delay(result.retry_seconds or 0)
+        match outcome:
+            case AttemptOutcome.FAILED:
+                self._print_attempt(blamed, outcome, seconds, _describe_retry(result), error)
+            case AttemptOutcome.TIMED_OUT:  # Its log record has the error.
+                suspects = blamed if result.attempt else unfinished
+                self._print_attempt(suspects, outcome, seconds, _describe_retry(result))
+            case AttemptOutcome.SNOOZED:
+                self._print_attempt(blamed, outcome, seconds, f"runs again {delay}")
+            case AttemptOutcome.DECLINED:
+                self._print_attempt(blamed, outcome, seconds, type(error).__name__)
+            case AttemptOutcome.CANCELLED:
+                failure = None if isinstance(error, TaskCancelled) else error
+                self._print_attempt(blamed, outcome, seconds, error=failure)
+            case AttemptOutcome.SPLIT:
+                detail = "retrying in smaller batches"
+                self._print_attempt(unfinished, "failed", seconds, detail, error)
+            case AttemptOutcome.PASSED_ON:
+                detail = f"another worker may run it {delay}"
+                self._print_attempt(blamed, "failed", seconds, detail, error)
 
-    def _on_call_abandoned(self, call: HandlerCall, seconds: float, **_: object) -> None:
-        # There is no "of 3", because only a message that caused its timeout can reach the limit.
-        log_thread.call(
-            lambda: self._print_attempt(call.deliveries, "timed out", seconds, "retrying now")
-        )
-
-    def _on_failed(
-        self,
-        sender: Handler[Any],
-        delivery: Delivery,
-        error: BaseException,
-        duration_seconds: float,
-        retry_seconds: float | None,
-        **_: object,
-    ) -> None:
-        """Print a timeout that has ended its process, and that a later delivery reports."""
-        has_run_here = delivery.get_call is not None
-        if has_run_here or not isinstance(error, HandlerTimeout):
-            return
-        handler = sender.resolve(delivery) if sender.resolve else sender
-        count = _count_timeouts(handler, delivery, error, delivery.crashes)
-        detail = _describe_attempt(count, retry_seconds)
-        log_thread.call(
-            lambda: self._print_attempt([delivery], "timed out", duration_seconds, detail)
-        )
+    def _on_call_abandoned(self, call: HandlerCall, result: CallResult, **_: object) -> None:
+        log_thread.call(lambda: self._on_call_ended(call, result))
 
     def _print_attempt(
         self,
@@ -194,36 +170,18 @@ class AttemptLines:
         log_thread.call(lambda: self._table.output.write(line, *notes, traceback=traceback))
 
 
-def _count_failures(
-    handler: Handler[Any], delivery: Delivery, error: BaseException, settlement: Settlement
-) -> str:
-    """Return the attempt's number, with the attempt limit if that applies to this error."""
-    lease = delivery.lease
-    policy = handler.policy_after(error, conf.get_config(delivery.queue).policy)
-    if isinstance(error, UnknownTask):  # See `failures._counts_as_outage`.
-        return _format_count(lease.outages + 1, policy.max_attempts)
-    is_outage = "outage" in (settlement.note, settlement.value)
-    if is_outage or isinstance(error, Reject):
-        return _format_count(delivery.attempt, UNLIMITED_ATTEMPTS)
-    return _format_count(lease.failures - lease.outages + 1, policy.max_attempts)
-
-
-def _count_timeouts(
-    handler: Handler[Any], delivery: Delivery, error: HandlerTimeout, timeouts: int
-) -> str:
-    policy = handler.policy_after(error, conf.get_config(delivery.queue).policy)
-    has_own_limit = policy.max_attempts != UNLIMITED_ATTEMPTS
-    return _format_count(timeouts, policy.max_attempts if has_own_limit else policy.max_crashes)
-
-
-def _format_count(number: int, limit: int) -> str:
-    return f"attempt {number}" if limit == UNLIMITED_ATTEMPTS else f"attempt {number} of {limit}"
-
-
-def _describe_attempt(count: str, delay_seconds: float | None) -> str:
-    if delay_seconds is None:
-        return f"{count}, not retrying"
-    return f"{count}, retrying {_format_delay(delay_seconds)}"
+def _describe_retry(result: CallResult) -> str:
+    """Describe the retry policy's decision, as in "attempt 1 of 12, retrying in 1 s"."""
+    decision = "not retrying"
+    if result.retry_seconds is not None:
+        decision = f"retrying {_format_delay(result.retry_seconds)}"
+    elif result.exhausted_reason in _TIME_LIMITS:
+        decision = f"not retrying after {_TIME_LIMITS[result.exhausted_reason]}"
+    if result.attempt is None:
+        return decision
+    number, limit = result.attempt
+    count = f"attempt {number}" if limit is None else f"attempt {number} of {limit}"
+    return f"{count}, {decision}"
 
 
 def _format_delay(seconds: float) -> str:

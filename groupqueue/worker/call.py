@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import math
 import os
 import time
@@ -23,8 +24,33 @@ if TYPE_CHECKING:
 call_ended = Signal()
 """For internal use. Sent with the `call` and its `result`, before the result is settled."""
 call_abandoned = Signal()
-"""For internal use. Sent with a `call` and its `seconds` if the process exits after the call has
-timed out, and no message is known to be the cause."""
+"""Like `call_ended`, for a call that timed out and made its process exit. If its message is known
+to be the cause, the process that claims the message next sends this. Receivers must not block."""
+
+
+class AttemptOutcome(enum.StrEnum):
+    """How an attempt ended. The manual's table of outcomes describes the first six."""
+
+    SUCCEEDED = "succeeded"
+    FAILED = "failed"
+    TIMED_OUT = "timed out"
+    SNOOZED = "snoozed"
+    DECLINED = "declined"
+    CANCELLED = "cancelled"
+    SPLIT = "split"
+    """A batch has failed, and runs again in smaller calls to find the cause."""
+    PASSED_ON = "passed on"
+    """This worker lacks the task, and leaves it to another one."""
+    INTERRUPTED = "interrupted"
+    """The lease was lost, or the process is exiting."""
+
+
+class AttemptCount(NamedTuple):
+    """An attempt's number, as the retry policy counts it."""
+
+    number: int
+    limit: int | None = None
+    """The number of the last attempt, or None if no such limit applies to the error."""
 
 
 class CallResult(NamedTuple):
@@ -33,29 +59,34 @@ class CallResult(NamedTuple):
     finished: Sequence[Delivery]
     """The messages to acknowledge. For each lease, they are a prefix of its part of the call."""
     seconds: float
+    outcome: AttemptOutcome = AttemptOutcome.SUCCEEDED
+    """The outcome of the first unfinished message, if there is one."""
     settlement: Settlement | None = None
     """What happens to a lease with an unfinished message, or None if all are finished."""
     error: BaseException | None = None
-
-    @property
-    def is_split(self) -> bool:
-        """Whether the unfinished messages must run again in smaller calls to find the cause."""
-        return self.settlement is not None and self.settlement.is_split
+    attempt: AttemptCount | None = None
+    """Set if the retry policy was applied to the first unfinished message."""
 
     @property
     def is_failure(self) -> bool:
         """Whether the call counts against its first unfinished message."""
-        return self.settlement is not None and self.settlement.outcome not in ("release", "decline")
+        return self.outcome in (AttemptOutcome.FAILED, AttemptOutcome.TIMED_OUT)
 
     @property
-    def is_cancelled(self) -> bool:
-        """Whether the call's task has raised an error after it was cancelled."""
-        return self.settlement is not None and self.settlement.is_cancel
+    def exhausted_reason(self) -> str | None:
+        """Why the message halts its group or becomes a dead letter, or None if it doesn't."""
+        if self.settlement and self.settlement.outcome in ("halt", "dead", "dead_group"):
+            return self.settlement.value
+        return None
 
     @property
-    def is_declined(self) -> bool:
-        """Whether the first unfinished message has ended with an expected error."""
-        return self.settlement is not None and self.settlement.outcome == "decline"
+    def retry_seconds(self) -> float | None:
+        """The delay before the next delivery, or None if there won't be one."""
+        is_removed = self.outcome in (AttemptOutcome.DECLINED, AttemptOutcome.CANCELLED)
+        if self.settlement is None or is_removed or self.exhausted_reason is not None:
+            return None
+        delay_ms = int(self.settlement.value)
+        return delay_ms / 1000
 
 
 class HandlerCall:

@@ -45,7 +45,7 @@ from groupqueue.core.calls.worker.lease_rows import (
 )
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.settlements import Settlement, TaskSuccess
-from groupqueue.worker.call import CallResult, HandlerCall
+from groupqueue.worker.call import AttemptOutcome, CallResult, HandlerCall
 from groupqueue.worker.leases import (
     FINISHED,
     PREPARING,
@@ -480,7 +480,7 @@ class LeaseTable:
                 self._finish(owned, Settlement.ack(owned.lease, count))  # The rest is released.
             elif owned.is_lost:
                 self._finish(owned, Settlement.release(owned.lease))
-            elif result.is_split:  # Keep the lease, to run it again in a smaller batch.
+            elif result.outcome is AttemptOutcome.SPLIT:  # Keep the lease for a smaller batch.
                 self.mark_waiting(owned)
                 split.append(owned)
             else:
@@ -533,7 +533,7 @@ def _record_failure(call: HandlerCall, result: CallResult) -> None:
     metrics = call.leases[0].source.metrics
     if result.is_failure:
         metrics.failed[call.handler.label].append(result.seconds)
-    elif result.is_declined:
+    elif result.outcome is AttemptOutcome.DECLINED:
         metrics.declined[call.handler.label].append(result.seconds)
 
 

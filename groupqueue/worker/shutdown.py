@@ -29,9 +29,10 @@ from groupqueue.core import calls
 from groupqueue.core.settlements import Settlement
 from groupqueue.transport.redis import RedisTransport
 from groupqueue.worker import blame, log_thread, timeouts
-from groupqueue.worker.call import HandlerCall, call_abandoned
+from groupqueue.worker.call import AttemptOutcome, CallResult, HandlerCall, call_abandoned
 from groupqueue.worker.dispatch.dispatcher import Dispatcher
 from groupqueue.worker.execution.database_connections import has_manual_commits
+from groupqueue.worker.execution.failures import get_failure_signal
 from groupqueue.worker.execution.session_termination import SessionTerminator
 from groupqueue.worker.exit_codes import EXIT_INTERNAL_ERROR, EXIT_TIMEOUT, RECYCLING
 from groupqueue.worker.interruptions import FinishedTask, ForcedExit, Interruption, LeaseId
@@ -215,15 +216,13 @@ class Shutdown:
         seconds = time.monotonic() - call.started_at
         metrics = call.leases[0].source.metrics
         metrics.failed[call.handler.label].append(seconds)
-        self._signal_thread.send_signal(
-            signals.message_failed,
-            call.handler,
-            delivery=call.deliveries[0],
-            error=call.timeout,
-            duration_seconds=seconds,
-            retry_seconds=0.0,
-        )
-        self._signal_thread.send_signal(call_abandoned, None, call=call, seconds=seconds)
+        # The message isn't known to be the cause, so no limit or backoff applies.
+        release = Settlement.release(call.leases[0].lease)
+        result = CallResult((), seconds, AttemptOutcome.TIMED_OUT, release, call.timeout)
+        if failure := get_failure_signal(call, result):
+            signal, arguments = failure
+            self._signal_thread.send_signal(signal, call.handler, **arguments)
+        self._signal_thread.send_signal(call_abandoned, None, call=call, result=result)
 
     def _leave_leases(
         self, has_crashed: Callable[[OwnedLease], bool], causes: Sequence[HandlerCall]

@@ -19,7 +19,7 @@ from groupqueue.core.calls.publish import MAX_MESSAGES_PER_CALL
 from groupqueue.core.calls.worker import MAX_LEASES_PER_CALL, Preference, validate_min_priority
 from groupqueue.core.codec import Content
 from groupqueue.core.messages import MAX_BATCH, Envelope, EnvelopeOptions, Lease, Leased
-from groupqueue.core.settlements import Settled
+from groupqueue.core.settlements import Note, Settled, read_note
 from groupqueue.core.text_formatting import (
     MAX_ERROR_CHARACTERS,
     to_single_line,
@@ -325,7 +325,14 @@ def test_tuples_that_bypass_their_constructors_have_the_expected_fields():
     assert Settlement.ack(LEASE) == Settlement("ack", LEASE, done=1)
     assert Settled._fields == ("word", "left")
     assert Content._fields == ("topic", "payload", "headers")
-    assert CallResult._fields == ("finished", "seconds", "settlement", "error")
+    assert CallResult._fields == (
+        "finished",
+        "seconds",
+        "outcome",
+        "settlement",
+        "error",
+        "attempt",
+    )
     assert [name for name in Lease._fields if name not in Lease._field_defaults] == [
         "group",
         "token",
@@ -349,3 +356,18 @@ def test_tuples_that_bypass_their_constructors_have_the_expected_fields():
         "paused_topics",
         "cancelled",
     )
+
+
+@pytest.mark.parametrize(
+    ("settlement", "note"),
+    [
+        (Settlement.ack(LEASE), Note.NONE),
+        (Settlement.retry(LEASE, 1, "refused", is_outage=True), Note.OUTAGE),
+        (Settlement.snooze(LEASE, 1), Note.SNOOZE),
+        (Settlement.split(LEASE), Note.SPLIT),
+        (Settlement.unhandled(LEASE, 1, "split"), Note.UNHANDLED),
+        (Settlement.paused(LEASE, 1, "split", "split"), Note.PAUSED),
+    ],
+)
+def test_note_is_not_confused_with_a_topic(settlement, note):
+    assert read_note(settlement) is note

@@ -62,6 +62,10 @@ def sync():
 def connect():
     raise ConnectionRefusedError
 
+@task(max_block=0.2, backoff=(0.1, 0.1))
+def give_up():
+    raise ConnectionRefusedError
+
 @task(coalesce=True)
 def poll():
     raise Snooze(3600)
@@ -249,6 +253,17 @@ def test_each_attempt_has_one_line(site: Site) -> None:
     assert find_outcomes(site.burst("default").log, "-") == [("export", "succeeded")]
 
 
+def test_time_limit_does_not_restart_the_count_of_attempts(site: Site) -> None:
+    site.create()
+    site.call("give_up.enqueue()")
+
+    log = site.start("default").wait_for_logged("dead letters")
+
+    counts = re.findall(r"attempt ([^,]+),", log)
+    assert counts == [str(number + 1) for number in range(len(counts))]
+    assert f"attempt {len(counts)}, not retrying after max_block" in log
+
+
 @pytest.mark.long
 def test_call_that_joins_blocked_work_is_explained(site: Site) -> None:
     site.create()
@@ -371,8 +386,8 @@ def test_banner_describes_the_tasks_and_stays_short(site: Site) -> None:
     assert "groupqueue.tasks" not in banner
     assert "group_queues" not in banner
 
-    more = "".join(f"@task(every='1d')\ndef task_{number}(): ...\n" for number in range(289))
+    more = "".join(f"@task(every='1d')\ndef task_{number}(): ...\n" for number in range(288))
     site.project.write(Block("python", f"# shop/tasks.py, at the end\n{more}"))
     worker = site.burst("default")
-    assert "300 in shop; 289 scheduled" in worker.printed
+    assert "300 in shop; 288 scheduled" in worker.printed
     assert len(worker.printed.splitlines()) < 15

@@ -23,19 +23,19 @@ import math
 import time
 from collections.abc import Callable
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 from groupqueue import conf, signals
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.calls.worker import Blame
-from groupqueue.core.settlements import Settlement, TaskSuccess
+from groupqueue.core.settlements import Note, Settlement, TaskSuccess
 from groupqueue.exceptions import StaleLease
 from groupqueue.handlers import Handler, registered
 from groupqueue.queues import get_queue
 from groupqueue.worker import blame, timeouts
 from groupqueue.worker.blame import CALL, COALESCE, DECODE, LOAD, TIMEOUT, Evidence, Verdict
-from groupqueue.worker.call import HandlerCall
+from groupqueue.worker.call import HandlerCall, call_abandoned
 from groupqueue.worker.dispatch.message_coalescing import coalesce
 from groupqueue.worker.execution import failures
 from groupqueue.worker.execution.preparation import decode, load
@@ -187,7 +187,7 @@ class Quarantine:
         """Park a suspect's group, and list it for the isolation process."""
         lease = owned.lease
         parked = _release_with_evidence(owned, PARKED_SECONDS)
-        self._table.resolve(owned, parked._replace(note="quarantine"))
+        self._table.resolve(owned, parked._replace(note=Note.QUARANTINE.value))
         self._unconfirmed.append(owned)
         _log_quarantined(owned.source.queue.name, lease.group, lease.id, lease.crashes)
 
@@ -238,32 +238,27 @@ class Quarantine:
             result = handler.get_result(call.deliveries[0]) if handler.get_result else None
             self._table.resolve(owned, Settlement.ack(owned.lease)._replace(result=result))
         elif stored.stage == TIMEOUT:
-            self._report_timeout(owned, handler, stored)
+            self._report_timeout(call, stored)
         else:
             self._exhaust(owned, handler)
 
-    def _report_timeout(self, owned: OwnedLease, handler: Handler[Any], stored: Blame) -> None:
+    def _report_timeout(self, call: HandlerCall, stored: Blame) -> None:
         """Fail the earlier delivery, whose process had to exit before the call ended."""
+        owned = call.leases[0]
         _clear_evidence_when_settled(owned)
         lease = owned.lease
-        config = owned.source.queue
         error = timeouts.restore(stored)
-        settlement = failures.timeout_settlement(lease, handler, config, lease.crashes, error)
-        seconds = handler.timeout_for(config) or 0.0
-        retry_seconds = None
-        if settlement.outcome == "crash":  # Any other outcome exhausts the message.
+        seconds = call.handler.timeout_for(call.queue) or 0.0
+        result = failures.get_timeout_result(call, lease, error, seconds, crashes=lease.crashes)
+        owned.source.metrics.failed[call.handler.label].append(seconds)
+        if failure := failures.get_failure_signal(call, result):
+            signal, arguments = failure
+            signals.send(signal, call.handler, **arguments)
+        signals.send(call_abandoned, None, call=call, result=result)
+        settlement = cast(Settlement, result.settlement)
+        if result.retry_seconds is not None:
             # The earlier delivery already counts as a crash, so only apply the delay.
-            retry_seconds = failures.get_retry_seconds(settlement)
-            settlement = Settlement.release(lease, retry_seconds or 0)
-        owned.source.metrics.failed[handler.label].append(seconds)
-        signals.send(
-            signals.message_failed,
-            handler,
-            delivery=owned.delivery,
-            error=error,
-            duration_seconds=seconds,
-            retry_seconds=retry_seconds,
-        )
+            settlement = Settlement.release(lease, result.retry_seconds)
         self._table.resolve(owned, settlement, error)
 
     def _exhaust(self, owned: OwnedLease, handler: Handler[Any] | None) -> None:
@@ -329,7 +324,7 @@ def _repeat_ending(call: HandlerCall, ending: Ending) -> Settlement:
             prefix, lease, "FAILED", ending.error, retention_ms=retention_ms, unrecorded="crash"
         )
         get_queue(delivery.queue).perform(record)
-    return Settlement.release(lease)._replace(note="cancel")
+    return Settlement.release(lease)._replace(note=Note.CANCEL.value)
 
 
 def _read_inbox(call: HandlerCall) -> tuple[bool | None, Ending | None]:

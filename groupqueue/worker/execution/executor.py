@@ -39,16 +39,16 @@ from groupqueue.core.settlements import Settlement
 from groupqueue.database import pending_migrations
 from groupqueue.database.scope import Scope, current_scope
 from groupqueue.handlers import exits
-from groupqueue.worker.call import CallResult, HandlerCall
+from groupqueue.worker.call import AttemptOutcome, CallResult, HandlerCall
 from groupqueue.worker.execution import stray_loops
 from groupqueue.worker.execution.database_connections import (
     check_transactions,
     has_manual_commits,
 )
 from groupqueue.worker.execution.failures import (
-    get_ending,
     get_failure_result,
     get_failure_signal,
+    get_interrupted_result,
 )
 from groupqueue.worker.execution.forks import exit_fork
 from groupqueue.worker.execution.middleware import CallMiddleware, get_middleware
@@ -62,6 +62,7 @@ Catch = tuple[type[BaseException], ...]
 
 HANDLER_ERRORS: Catch = (Exception, SystemExit, asyncio.CancelledError)
 """What `run_until_empty` treats as a failure. A worker catches everything."""
+_SUCCEEDED = AttemptOutcome.SUCCEEDED  # Looking up an enum member is too slow for the hot path.
 
 
 def _unchanged(function: Function) -> Function:
@@ -71,7 +72,7 @@ def _unchanged(function: Function) -> Function:
 def run(call: HandlerCall) -> CallResult:
     """Run a sync call. A handler that leaves a transaction open fails."""
     if call.is_lost:
-        return _release(call)
+        return get_interrupted_result(call, finished=(), seconds=0.0)
     link_deliveries(call)
     middleware = get_middleware(call)
     if middleware is None:  # Avoid nullcontext(), which costs as much as a fast handler.
@@ -94,7 +95,7 @@ async def arun(
     any transaction.
     """
     if call.is_lost:
-        return _release(call)
+        return get_interrupted_result(call, finished=(), seconds=0.0)
     link_deliveries(call)
     middleware = get_middleware(call)
     if middleware is None:
@@ -210,7 +211,7 @@ def get_internal_error_result(call: HandlerCall, error: BaseException) -> CallRe
     log_internal_error(error)
     text = "internal error while handling the message"
     retry = Settlement.retry(call.leases[0].lease, delay_seconds=1.0, error=text)
-    return CallResult(finished=(), seconds=0.0, settlement=retry)
+    return CallResult(finished=(), seconds=0.0, outcome=AttemptOutcome.FAILED, settlement=retry)
 
 
 def log_internal_error(error: BaseException) -> None:
@@ -316,23 +317,18 @@ def _is_return(call: HandlerCall, error: SystemExit) -> bool:
     return exits.is_return(error)
 
 
-def _release(call: HandlerCall) -> CallResult:
-    """Return the result of a call whose lease ended while it was waiting for its thread."""
-    return CallResult(finished=(), seconds=0.0, settlement=Settlement.release(call.leases[0].lease))
-
-
 def _succeed(call: HandlerCall) -> CallResult:
     """Return the result of a call whose handler has returned without an error."""
     seconds = time.monotonic() - call.started_at
     if not call.is_lost:
         # A faster CallResult(call.deliveries, seconds), because this runs for every message.
-        return tuple.__new__(CallResult, (call.deliveries, seconds, None, None))
+        return tuple.__new__(CallResult, (call.deliveries, seconds, _SUCCEEDED, None, None, None))
     # The handler may have stopped early on `lease_lost`. Redis can still hold the lease, for
     # example if only the reply to a renewal was lost, and would then accept an ack.
     finished = call.get_acknowledged()
     if len(finished) == len(call.deliveries):
         return CallResult(finished, seconds)
-    return CallResult(finished, seconds, Settlement.release(call.leases[0].lease))
+    return get_interrupted_result(call, finished, seconds)
 
 
 def _get_finished(call: HandlerCall, *, is_left_open: bool) -> Sequence[Delivery]:
@@ -345,8 +341,11 @@ def _get_finished(call: HandlerCall, *, is_left_open: bool) -> Sequence[Delivery
 
 def _fail(call: HandlerCall, error: BaseException, finished: Sequence[Delivery]) -> CallResult:
     """Return the result of a call that raised an error."""
-    if call.handler.once and (outcome := get_ending(call, error, finished)):
-        error = _import_inbox().record_ending(call, outcome, error, finished)
+    result = get_failure_result(call, error, finished)
+    if not _needs_inbox_record(call, result):
+        return result
+    # The write may fail, or show that an earlier delivery has ended the message.
+    error = _import_inbox().record_ending(call, result.outcome, error, finished)
     return get_failure_result(call, error, finished)
 
 
@@ -354,11 +353,21 @@ async def _afail(
     call: HandlerCall, error: BaseException, finished: Sequence[Delivery]
 ) -> CallResult:
     """Async version of `_fail`."""
-    if call.handler.once and (outcome := get_ending(call, error, finished)):
-        error = await sync_to_async(_import_inbox().record_ending)(call, outcome, error, finished)
     # The result depends on whether a pending migration explains the error, which may block.
     await pending_migrations.refresh(error)
+    result = get_failure_result(call, error, finished)
+    if not _needs_inbox_record(call, result):
+        return result
+    record_ending = sync_to_async(_import_inbox().record_ending)
+    error = await record_ending(call, result.outcome, error, finished)
+    await pending_migrations.refresh(error)
     return get_failure_result(call, error, finished)
+
+
+def _needs_inbox_record(call: HandlerCall, result: CallResult) -> bool:
+    """Return whether a `once` message is about to be removed without having committed."""
+    is_removed = result.outcome in (AttemptOutcome.DECLINED, AttemptOutcome.CANCELLED)
+    return is_removed and bool(call.handler.once) and not call.is_committed
 
 
 def _get_signals(call: HandlerCall, result: CallResult) -> Iterator[tuple[Signal, dict[str, Any]]]:

@@ -11,7 +11,7 @@ An *outage* is a transient error, such as a lost database connection, which uses
 A *tick* is a message that a periodic schedule has published.
 
 A `CallResult` starts with the messages to acknowledge. Its settlement applies to the next message,
-so a result without a settlement is a success.
+so a result without a settlement is a success. Its outcome is decided here, and only read elsewhere.
 """
 
 from __future__ import annotations
@@ -21,20 +21,19 @@ import random
 import time
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from django.db import IntegrityError
-from django.dispatch import Signal
+from django.dispatch import Signal, receiver
 
 from groupqueue import periodic, signals
-from groupqueue.conf import QueueConfig
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.display_names import split_label
 from groupqueue.core.exception_chains import get_exc_info
 from groupqueue.core.generated_groups import is_generated
 from groupqueue.core.messages import Lease
 from groupqueue.core.retries import UNLIMITED_ATTEMPTS, RetryPolicy
-from groupqueue.core.settlements import Settlement
+from groupqueue.core.settlements import Note, Settlement, read_note
 from groupqueue.core.task_errors import AlreadyDeclined
 from groupqueue.core.text_formatting import format_error, format_stored_traceback
 from groupqueue.database import failover, pending_migrations
@@ -47,9 +46,8 @@ from groupqueue.exceptions import (
     TaskCancelled,
     UnknownTask,
 )
-from groupqueue.handlers import Handler
 from groupqueue.worker import blame, known_tasks
-from groupqueue.worker.call import CallResult, HandlerCall
+from groupqueue.worker.call import AttemptCount, AttemptOutcome, CallResult, HandlerCall
 from groupqueue.worker.execution.project_frames import find_project_frame
 from groupqueue.worker.logs import describe_event, get_log_fields
 
@@ -60,9 +58,6 @@ MIGRATION_BACKOFF_CAP_SECONDS = 15.0
 # The range of delays for a task that only other workers have. They are longer than the poll
 # interval, so that an idle worker learns when the group is due.
 NEW_TASK_SECONDS = (2.0, 4.0)
-_EXHAUSTED = ("halt", "dead", "dead_group")
-
-EndingOutcome = Literal["declined", "cancelled"]
 
 message_declined = Signal()
 """Sent in place of `message_failed` for an expected error, with its `delivery` and `error`."""
@@ -75,6 +70,7 @@ class InboxIntegrityError(IntegrityError):
 
 
 class _RetryDecision(NamedTuple):
+    attempt: AttemptCount
     delay_seconds: float | None = None
     """The delay before the next attempt, or None if the message is exhausted."""
     exhausted_reason: str = ""
@@ -88,7 +84,7 @@ def get_failure_result(
     seconds = time.monotonic() - call.started_at
     if call.is_abandoned:
         # The process is exiting, and may have caused the error by killing a handler's subprocess.
-        return CallResult((), seconds, Settlement.release(call.leases[0].lease))
+        return get_interrupted_result(call, (), seconds)
 
     if cancelled := _get_cancelled_result(call, error, seconds):
         return cancelled
@@ -102,7 +98,7 @@ def get_failure_result(
         if known_tasks.is_known_elsewhere(blamed):  # Leave it to another worker, as in a deploy.
             delay_seconds = random.uniform(*NEW_TASK_SECONDS)  # noqa: S311 - jitter
             release = Settlement.release(blamed.lease, delay_seconds, format_error(error))
-            return CallResult(finished, seconds, release, error)
+            return CallResult(finished, seconds, AttemptOutcome.PASSED_ON, release, error)
         is_deleted = error._absent_path == blamed.name  # As opposed to failing on import.
         if is_deleted and known_tasks.is_obsolete_tick(blamed):
             _log_dropped_tick(blamed)
@@ -110,18 +106,37 @@ def get_failure_result(
     return _apply_retry_policy(call, error, finished, blamed, seconds)
 
 
-def get_ending(
-    call: HandlerCall, error: BaseException, finished: Sequence[Delivery]
-) -> EndingOutcome | None:
-    """Return whether `get_failure_result` would remove a message as declined or cancelled."""
-    if call.is_abandoned or call.is_committed:
-        return None
-    if _is_cancelled(call, error):
-        return "cancelled"
-    is_sole_message = len(call.leases) == 1 and len(call.get_unfinished(finished)) == 1
-    return (
-        "declined" if is_sole_message and _is_expected(call, error) and not call.is_lost else None
-    )
+def get_interrupted_result(
+    call: HandlerCall, finished: Sequence[Delivery], seconds: float
+) -> CallResult:
+    """Return a result that releases the unfinished messages without counting an attempt."""
+    release = Settlement.release(call.leases[0].lease)
+    return CallResult(finished, seconds, AttemptOutcome.INTERRUPTED, release)
+
+
+def get_timeout_result(
+    call: HandlerCall, lease: Lease, error: HandlerTimeout, seconds: float, *, crashes: int
+) -> CallResult:
+    """Return the result for a message that timed out. `crashes` includes this timeout."""
+    label = call.handler.label
+    policy = call.handler.policy_after(error, call.queue.policy)
+    text = format_error(error)
+    if policy.max_attempts == UNLIMITED_ATTEMPTS:  # By default, a timeout counts as a crash.
+        limit = policy.max_crashes
+        reason = "poison"
+    else:  # `on_error` sets a limit for HandlerTimeout.
+        limit = policy.max_attempts
+        reason = "timeout"
+    if crashes >= limit:
+        settlement = exhausted_settlement(
+            lease, policy, reason, text, queue=call.queue.name, label=label
+        )
+    else:
+        settlement = Settlement.crash(lease, _get_backoff_seconds(policy, crashes), text)
+    traceback = format_stored_traceback(error, -MAX_TRACEBACK_FRAMES)
+    settlement = settlement.with_details(label, traceback)
+    attempt = AttemptCount(crashes, limit)
+    return CallResult((), seconds, AttemptOutcome.TIMED_OUT, settlement, error, attempt)
 
 
 def was_asked_to_stop(call: HandlerCall) -> bool:
@@ -134,28 +149,18 @@ def get_failure_signal(
     call: HandlerCall, result: CallResult
 ) -> tuple[Signal, dict[str, Any]] | None:
     """Return the signal and its arguments if a call has failed, or was declined or cancelled."""
-    if result.is_cancelled:
-        return task_cancelled, {"delivery": call.deliveries[0], "error": result.error}
-    if not result.is_failure and not result.is_declined:
+    details: dict[str, Any] = {}
+    if result.outcome is AttemptOutcome.CANCELLED:
+        signal = task_cancelled
+    elif result.outcome is AttemptOutcome.DECLINED:
+        signal = message_declined
+    elif result.is_failure:
+        signal = signals.message_failed
+        details = {"duration_seconds": result.seconds, "retry_seconds": result.retry_seconds}
+    else:
         return None
     delivery = call.get_unfinished(result.finished)[0]
-    if result.is_declined:
-        return message_declined, {"delivery": delivery, "error": result.error}
-    settlement = result.settlement
-    return signals.message_failed, {
-        "delivery": delivery,
-        "error": result.error,
-        "duration_seconds": result.seconds,
-        "retry_seconds": get_retry_seconds(settlement) if settlement else None,
-    }
-
-
-def get_retry_seconds(settlement: Settlement) -> float | None:
-    """Return the delay before the next delivery, or None if there won't be one."""
-    if settlement.outcome in (*_EXHAUSTED, "decline"):
-        return None
-    delay_ms = int(settlement.value)
-    return delay_ms / 1000
+    return signal, {"delivery": delivery, "error": result.error, **details}
 
 
 def exhausted_settlement(
@@ -172,29 +177,6 @@ def exhausted_settlement(
     return Settlement.halt(lease, reason, error_text)
 
 
-def timeout_settlement(
-    lease: Lease, handler: Handler[Any], queue: QueueConfig, crashes: int, error: HandlerTimeout
-) -> Settlement:
-    """Return the settlement for a message that timed out. `crashes` includes this timeout."""
-    policy = handler.policy_after(error, queue.policy)
-    text = format_error(error)
-    if policy.max_attempts == UNLIMITED_ATTEMPTS:  # By default, a timeout counts as a crash.
-        limit = policy.max_crashes
-        reason = "poison"
-    else:  # `on_error` sets a limit for HandlerTimeout.
-        limit = policy.max_attempts
-        reason = "timeout"
-    if crashes >= limit:
-        settlement = exhausted_settlement(
-            lease, policy, reason, text, queue=queue.name, label=handler.label
-        )
-    else:
-        settlement = Settlement.crash(lease, _get_backoff_seconds(policy, crashes), text)
-    return settlement.with_details(
-        handler.label, format_stored_traceback(error, -MAX_TRACEBACK_FRAMES)
-    )
-
-
 def _get_cancelled_result(
     call: HandlerCall, error: BaseException, seconds: float
 ) -> CallResult | None:
@@ -203,11 +185,9 @@ def _get_cancelled_result(
         return _ignore_error(call, error, seconds) if was_asked_to_stop(call) else None
     if not _is_cancelled(call, error):
         return None
-    # After any other error, the task may have taken effect, so it keeps its dedup key. With either
-    # note, Redis removes the task instead of delivering it again.
-    note = "cancel" if isinstance(error, TaskCancelled) else "cancel failed"
-    release = Settlement.release(call.deliveries[0].lease)
-    return CallResult((), seconds, release._replace(note=note), error)
+    note = Note.CANCEL if isinstance(error, TaskCancelled) else Note.CANCEL_FAILED
+    release = Settlement.release(call.deliveries[0].lease)._replace(note=note.value)
+    return CallResult((), seconds, AttemptOutcome.CANCELLED, release, error)
 
 
 def _is_cancelled(call: HandlerCall, error: BaseException) -> bool:
@@ -237,17 +217,22 @@ def _decline(
 ) -> CallResult:
     """Return the result of a call that raised an expected error."""
     if call.is_lost:  # The handler may have given up on `lease_lost`, and Redis may not know yet.
-        return CallResult(finished, seconds, Settlement.release(blamed.lease))
+        return get_interrupted_result(call, finished, seconds)
     settlement = Settlement.decline(blamed.lease)
+    result = CallResult(finished, seconds, AttemptOutcome.DECLINED, settlement, error)
     if len(call.leases) > 1 or not _is_cause_known(call, error, finished):
-        return CallResult(finished, seconds, _split(call, error, settlement), error)
+        return _split(call, error, result)
+    return result
+
+
+@receiver(message_declined)
+def _log_declined(delivery: Delivery, error: BaseException, **_: object) -> None:
     log.info(
         "%s; it raised the expected error %s",
-        describe_event("declined", blamed),
+        describe_event("declined", delivery),
         type(error).__name__,
-        extra=get_log_fields("message_declined", blamed),
+        extra=get_log_fields("message_declined", delivery),
     )
-    return CallResult(finished, seconds, settlement, error)
 
 
 def _apply_retry_policy(
@@ -261,20 +246,20 @@ def _apply_retry_policy(
     if _is_expected(call, error):
         return _decline(call, error, finished, blamed, seconds)
 
-    settlement = _decide(call, blamed.lease, error, seconds)
-    is_exhausted = settlement.outcome in _EXHAUSTED
+    result = _decide(call, blamed.lease, error, seconds)._replace(finished=finished)
+    is_exhausted = result.exhausted_reason is not None
     # `once` has committed, so the error came later, for example from a commit hook. A retry is
     # harmless, because the inbox skips the handler, but the message must not end up as failed.
-    if call.is_committed and (is_exhausted or settlement.outcome == "crash"):
+    if call.is_committed and (is_exhausted or result.outcome is AttemptOutcome.TIMED_OUT):
         return _ignore_error(call, error, seconds)
 
-    if settlement.outcome == "retry" and not call.is_committed:
+    if result.outcome is AttemptOutcome.FAILED and not is_exhausted and not call.is_committed:
         _log_superseded_failures(call, error, seconds)
     may_exhaust_wrong_message = is_exhausted and not _is_cause_known(call, error, finished)
-    may_blame_wrong_group = len(call.leases) > 1 and not _affects_all(error, settlement)
+    may_blame_wrong_group = len(call.leases) > 1 and not _affects_all(result)
     if may_exhaust_wrong_message or may_blame_wrong_group:
-        settlement = _split(call, error, settlement)
-    return CallResult(finished, seconds, settlement, error)
+        return _split(call, error, result)
+    return result
 
 
 def _ignore_error(call: HandlerCall, error: BaseException, seconds: float) -> CallResult:
@@ -327,12 +312,13 @@ def _is_independent(lease: Lease, queue: str, label: str) -> bool:
     return is_ungrouped or is_generated(lease.group) or periodic.is_tick(queue, name, lease)
 
 
-def _decide(call: HandlerCall, lease: Lease, error: BaseException, seconds: float) -> Settlement:
-    """Return the settlement for an error, assuming that the lease's message caused it."""
+def _decide(call: HandlerCall, lease: Lease, error: BaseException, seconds: float) -> CallResult:
+    """Return the result of an error, assuming that the lease's message caused it."""
     if isinstance(error, Snooze):
-        return Settlement.snooze(lease, error.delay_seconds)
+        snooze = Settlement.snooze(lease, error.delay_seconds)
+        return CallResult((), seconds, AttemptOutcome.SNOOZED, snooze, error)
     if isinstance(error, HandlerTimeout):
-        return timeout_settlement(lease, call.handler, call.queue, lease.crashes + 1, error)
+        return get_timeout_result(call, lease, error, seconds, crashes=lease.crashes + 1)
 
     policy = call.handler.policy_after(error, call.queue.policy)
     text = format_error(error)
@@ -353,7 +339,8 @@ def _decide(call: HandlerCall, lease: Lease, error: BaseException, seconds: floa
             lease, decision.delay_seconds, text, is_outage=counts_as_outage
         )
     traceback = format_stored_traceback(error, -MAX_TRACEBACK_FRAMES)
-    return settlement.with_details(label, traceback, find_project_frame(error, call.handler))
+    settlement = settlement.with_details(label, traceback, find_project_frame(error, call.handler))
+    return CallResult((), seconds, AttemptOutcome.FAILED, settlement, error, decision.attempt)
 
 
 def _limit_backoff_for_migration(policy: RetryPolicy) -> RetryPolicy:
@@ -389,22 +376,26 @@ def _is_cause_known(call: HandlerCall, error: BaseException, finished: Sequence[
     return bool(finished)
 
 
-def _affects_all(error: BaseException, settlement: Settlement) -> bool:
-    """Return whether a settlement can be applied to every group of a batch.
+def _affects_all(result: CallResult) -> bool:
+    """Return whether a result's settlement can be applied to every group of a batch.
 
     Transient errors don't use up attempts, and a timeout is too slow to repeat in smaller batches.
     """
-    if isinstance(error, Retry | Snooze | Reject | StaleLease):
+    if isinstance(result.error, Retry | Snooze | Reject | StaleLease):
         return False  # These concern a single message or lease.
-    return settlement.note == "outage" or settlement.outcome == "crash"
+    settlement = cast(Settlement, result.settlement)
+    return read_note(settlement) is Note.OUTAGE or settlement.outcome == "crash"
 
 
-def _split(call: HandlerCall, error: BaseException, settlement: Settlement) -> Settlement:
-    """Replace a settlement with one that runs the batch again in smaller calls."""
-    if isinstance(error, HandlerTimeout):  # A crash also makes the messages run one at a time.
+def _split(call: HandlerCall, error: BaseException, result: CallResult) -> CallResult:
+    """Replace a result with one that runs the batch again in smaller calls."""
+    settlement = cast(Settlement, result.settlement)
+    if result.outcome is AttemptOutcome.TIMED_OUT:
+        # A crash also makes the messages run one at a time.
         crash = Settlement.crash(settlement.lease, 0, settlement.error)
-        return crash._replace(details=settlement.details)
-    is_deliberate = isinstance(error, Retry | Snooze | Reject) or settlement.outcome == "decline"
+        return result._replace(settlement=crash._replace(details=settlement.details), attempt=None)
+    is_expected = result.outcome is AttemptOutcome.DECLINED
+    is_deliberate = is_expected or isinstance(error, Retry | Snooze | Reject)
     log.log(
         logging.DEBUG if is_deliberate else logging.WARNING,
         "A batch of messages from %s failed; retrying it in smaller batches: %s",
@@ -412,41 +403,45 @@ def _split(call: HandlerCall, error: BaseException, settlement: Settlement) -> S
         format_error(error),
         extra={"action": "batch_split", "topic": call.handler.topic, "queue": call.queue.name},
     )
-    return Settlement.split(settlement.lease)
+    split = Settlement.split(settlement.lease)
+    return result._replace(outcome=AttemptOutcome.SPLIT, settlement=split, attempt=None)
 
 
 def _decide_retry(
     lease: Lease, error: BaseException, policy: RetryPolicy, call_seconds: float, *, is_outage: bool
 ) -> _RetryDecision:
     """Apply the policy's limits on the number of attempts and on their total time."""
+    attempt = AttemptCount(lease.failures + 1)
     if isinstance(error, Reject):
-        return _RetryDecision(exhausted_reason=str(error.reason))
+        return _RetryDecision(attempt, exhausted_reason=str(error.reason))
 
     # Count the failures of the same kind, including this failure. `lease.failures` has both kinds.
     if _counts_as_outage(error, is_outage=is_outage):
         failures = lease.outages + 1
     else:
         failures = lease.failures - lease.outages + 1
-    if not is_outage and policy.is_exhausted(failures):
-        return _RetryDecision(exhausted_reason="max_attempts")
+    if not is_outage and policy.max_attempts != UNLIMITED_ATTEMPTS:
+        attempt = AttemptCount(failures, policy.max_attempts)
+        if policy.is_exhausted(failures):
+            return _RetryDecision(attempt, exhausted_reason="max_attempts")
 
     # The policy limits how long a failing message may block its group. Outages have another limit.
     failing_seconds = _seconds_since(lease.failing_since_ms, lease, call_seconds)
     seconds_left = policy.block_left_seconds(failing_seconds)
     if seconds_left <= 0:
-        return _RetryDecision(exhausted_reason=policy.time_limit_reason)
+        return _RetryDecision(attempt, exhausted_reason=policy.time_limit_reason)
     if is_outage:
         outage_seconds = _seconds_since(lease.outage_since_ms, lease, call_seconds)
         seconds_left = min(seconds_left, policy.outage_left_seconds(outage_seconds))
         if seconds_left <= 0:
-            return _RetryDecision(exhausted_reason="outage")
+            return _RetryDecision(attempt, exhausted_reason="outage")
 
     if isinstance(error, Retry) and error.delay_seconds is not None:
         delay_seconds = error.delay_seconds
     else:
         delay_seconds = _get_backoff_seconds(policy, failures)
     # The last attempt runs when the time limit is reached.
-    return _RetryDecision(delay_seconds=min(delay_seconds, seconds_left))
+    return _RetryDecision(attempt, delay_seconds=min(delay_seconds, seconds_left))
 
 
 def _get_backoff_seconds(policy: RetryPolicy, failures: int) -> float:

@@ -13,7 +13,7 @@ import contextlib
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Literal, cast
 
 from django.db import connections, transaction
 
@@ -25,9 +25,9 @@ from groupqueue.database.query_timeouts import query_timeout
 from groupqueue.exceptions import GroupQueueError, Snooze, StaleLease, TaskCancelled
 from groupqueue.outbox.inbox import queries as inbox_queries
 from groupqueue.outbox.inbox.transaction import autocommit
-from groupqueue.worker.call import HandlerCall
+from groupqueue.worker.call import AttemptOutcome, HandlerCall
 from groupqueue.worker.execution.exactly_once import acall_once, call_once, to_error
-from groupqueue.worker.execution.failures import EndingOutcome, was_asked_to_stop
+from groupqueue.worker.execution.failures import was_asked_to_stop
 
 MIN_IDLE_SECONDS = 5.0
 """The least time that `once` allows between the inbox write and the commit."""
@@ -51,7 +51,7 @@ def run_once(call: HandlerCall, function: Callable[[Any], Any], argument: Any) -
 
 
 def record_ending(
-    call: HandlerCall, outcome: EndingOutcome, error: BaseException, finished: Sequence[Delivery]
+    call: HandlerCall, outcome: AttemptOutcome, error: BaseException, finished: Sequence[Delivery]
 ) -> BaseException:
     """Record that an error declines or cancels a call. Return the error to settle it with.
 
@@ -159,17 +159,19 @@ def read_ending(using: str, delivery: Delivery) -> inbox_queries.Ending | None:
 
 
 def _write_ending(
-    call: HandlerCall, delivery: Delivery, outcome: EndingOutcome, error: BaseException
+    call: HandlerCall, delivery: Delivery, outcome: AttemptOutcome, error: BaseException
 ) -> bool:
     """Record an ending, and return False if the message turns out to have succeeded."""
     stored = serialize_error(error)._replace(
-        is_expected=outcome == "declined", is_cancelled=outcome == "cancelled"
+        is_expected=outcome is AttemptOutcome.DECLINED,
+        is_cancelled=outcome is AttemptOutcome.CANCELLED,
     )
     if not conf.get_result_ms(delivery.topic, delivery.payload):  # The text mustn't be stored.
         stored = stored._replace(traceback="", message="")
     encoded = encode_error(stored, delivery.topic, call.queue.codec)
+    name = cast(Literal["declined", "cancelled"], outcome.value)
     # The superseded messages share the ending, and `read_inbox` has given them records.
-    ending = inbox_queries.Ending(outcome, encoded, call.leases[0].superseded_ids)
+    ending = inbox_queries.Ending(name, encoded, call.leases[0].superseded_ids)
     has_run = call_once(
         lambda _: True,
         delivery,

@@ -10,28 +10,24 @@ from django.dispatch import Signal
 
 from groupqueue import signals
 from groupqueue.core.exception_chains import get_exc_info
-from groupqueue.core.settlements import Outcome
 from groupqueue.handlers.call import CallOutcome
 from groupqueue.middleware import Call, MiddlewareStack
 from groupqueue.registry.middleware import installed
-from groupqueue.worker.call import CallResult, HandlerCall
+from groupqueue.worker.call import AttemptOutcome, CallResult, HandlerCall
 from groupqueue.worker.execution.database_connections import with_commit_check
-from groupqueue.worker.execution.failures import (
-    get_failure_result,
-    get_failure_signal,
-    get_retry_seconds,
-)
+from groupqueue.worker.execution.failures import get_failure_result, get_failure_signal
 
 log = logging.getLogger("groupqueue.worker")
 
-_CALL_OUTCOMES: Mapping[Outcome, CallOutcome] = {
-    "retry": "retried",
-    "crash": "retried",
-    "release": "snoozed",
-    "halt": "exhausted",
-    "dead": "exhausted",
-    "dead_group": "exhausted",
-    "decline": "declined",
+_CALL_OUTCOMES: Mapping[AttemptOutcome, CallOutcome | None] = {
+    AttemptOutcome.FAILED: "retried",
+    AttemptOutcome.TIMED_OUT: "retried",
+    AttemptOutcome.SNOOZED: "snoozed",
+    AttemptOutcome.DECLINED: "declined",
+    AttemptOutcome.CANCELLED: "cancelled",
+    AttemptOutcome.SPLIT: "retried",
+    AttemptOutcome.PASSED_ON: "snoozed",
+    AttemptOutcome.INTERRUPTED: None,
 }
 
 
@@ -96,24 +92,17 @@ class CallMiddleware(MiddlewareStack):
         view = self._view
         view.done = len(result.finished)
         view.error = result.error
-        view.reason = ""
-        view.retry_seconds = None
-        settlement = result.settlement
-        if settlement is None:  # All messages are finished.
+        if result.settlement is None:  # All messages are finished.
             view.outcome = "handled"
+            view.reason = ""
+            view.retry_seconds = None
             return
-
+        reason = result.exhausted_reason
+        view.outcome = _CALL_OUTCOMES[result.outcome] if reason is None else "exhausted"
+        view.reason = reason or ""
+        view.retry_seconds = result.retry_seconds if view.outcome else None
         # `Call.delivery` expects the finished messages first, also in a batch of several groups.
         view.deliveries = (*result.finished, *call.get_unfinished(result.finished))
-        if result.error is None:  # Only a lost lease leaves messages unfinished without an error.
-            view.outcome = None
-        elif settlement.is_cancel:
-            view.outcome = "cancelled"
-        else:
-            view.outcome = "retried" if result.is_split else _CALL_OUTCOMES[settlement.outcome]
-            view.retry_seconds = get_retry_seconds(settlement)
-            if view.outcome == "exhausted":
-                view.reason = settlement.value
 
     def take_result(self) -> CallResult:
         """Return the final result, after the middleware has exited."""
