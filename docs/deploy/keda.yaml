@@ -14,5 +14,5 @@ spec:
       metadata:
         serverAddress: http://prometheus:9090
         query: sum(max by(queue) (groupqueue_due_work)) # Every web pod reports the same value.
-        threshold: "20" # Due work per replica
+        threshold: "20" # Ready work per replica
         ignoreNullValues: "false" # Don't scale to zero when scraping fails.

@@ -72,7 +72,7 @@ def skip(context: ActionContext, group: str, message_id: str) -> ActionResult:
     """Move a group's first message to the dead letters, if its id is `message_id`."""
     texts = {
         "ok": _("Skipped message %(id)s in group %(group)s."),
-        "leased": _("Nothing was skipped: group %(group)s is leased by a worker."),
+        "leased": _("Nothing was skipped: group %(group)s is running."),
         "moved": _(
             "Nothing was skipped: message %(id)s is not the first message in group %(group)s."
         ),
@@ -106,7 +106,7 @@ def release(
     )
     if not context.queue.run(flow):
         text = _(
-            "Nothing was released: group %(group)s is not leased, or now has a different lease."
+            "Nothing was released: group %(group)s is not running, or now has a different lease."
         )
         return make_result("not leased", text, group=group, holder=holder)
     result = make_result(
@@ -194,10 +194,8 @@ def _describe_not_retryable(explanation: Explanation) -> str:
         return _("Group %(group)s is paused. Resume it instead.")
     texts = {
         "empty": _("Group %(group)s has no messages waiting."),
-        "due": _("Group %(group)s is already due, and is waiting for a worker."),
-        "leased": _(
-            "Group %(group)s is leased by a worker, and no message is waiting for a retry."
-        ),
+        "due": _("Group %(group)s is ready, and only waits for a worker."),
+        "leased": _("Group %(group)s is running, and no message is waiting for a retry."),
         "scheduled": _(
             "Group %(group)s is waiting for a scheduled message. Reschedule it instead."
         ),

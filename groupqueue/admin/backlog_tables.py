@@ -15,6 +15,7 @@ from groupqueue.admin.formatting import Cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.core.inspection.snapshot_merging import sum_tiers
+from groupqueue.reports.glossary import GROUP_COUNTS
 
 # Maps each state to the order that lists its groups on the Groups page.
 STATES = {"due": "waiting", "leased": "leased", "parked": "parked", "held": "held"}
@@ -27,8 +28,8 @@ def tiers_table(snapshot: Snapshot, context: PageContext) -> Table:
     note = ""
     if not snapshot.leases_counted_fully:
         note = _(
-            "There are too many leases to count exactly: “Leased” is a lower bound and “Parked”"
-            " is an upper bound."
+            "There are too many leases to count exactly: “Running” is a lower bound and"
+            " “Postponed” is an upper bound."
         )
     table = _table(_("Tier"), {tier.tier: sum_tiers([tier]) for tier in snapshot.tiers})
     label = _("Partial total") if snapshot.unavailable_shards else _("All")
@@ -56,10 +57,7 @@ def _table(heading: str, rows: Mapping[int, Mapping[str, Any]]) -> Table:
         caption="",
         columns=(
             Column(heading),
-            numeric(_("Due"), "due"),
-            numeric(_("Leased"), "leased"),
-            numeric(_("Parked"), "parked"),
-            numeric(_("Held"), "held"),
+            *(numeric(str(GROUP_COUNTS[state]), f"state-{state}") for state in STATES),
             numeric(pgettext("in a queue", "Messages")),
             numeric(_("Wait for a worker")),
         ),
@@ -82,5 +80,5 @@ def _segments(totals: Mapping[str, Any], scale: int) -> Iterator[Segment]:
     offset = 0
     for state in STATES:
         if (count := totals[state]) > 0:
-            yield Segment(f"term-{state}", f"{offset / scale:.2%}", f"{count / scale:.2%}")
+            yield Segment(f"state-{state}", f"{offset / scale:.2%}", f"{count / scale:.2%}")
             offset += count

@@ -16,7 +16,6 @@ from typing import ClassVar, NamedTuple
 from django.utils.html import format_html_join
 
 from groupqueue.admin.formatting import Cell
-from groupqueue.reports.glossary import LegendEntry, get_legend
 
 GRAPH_WIDTH = 720
 GRAPH_HEIGHT = 120
@@ -87,8 +86,8 @@ class Column(NamedTuple):
 
     text: str
     style: str = ""
-    term: str = ""
-    """The glossary term that the heading uses, if any. It is defined below the table."""
+    color: str = ""
+    """The style of the column's `Segment`s, if any. The heading is marked with their colour."""
     link: str = ""
     """The URL that sorts the table by this column, if any."""
     order: str = ""
@@ -144,13 +143,6 @@ class Table:
         return any(row.buttons for row in self.rows)
 
     @property
-    def legend(self) -> list[LegendEntry]:
-        """The definitions of the terms that the table uses."""
-        column_terms = [column.term for column in self.columns]
-        cell_terms = [cell.term for row in self.rows for cell in row.cells]
-        return get_legend(column_terms + cell_terms)
-
-    @property
     def labelled_rows(self) -> list[tuple[Row, list[tuple[str, Cell]]]]:
         """The rows, each with a list of (column heading, cell) pairs.
 
@@ -179,11 +171,6 @@ class DefinitionList:
     caption: str
     rows: Sequence[tuple[str, Cell]]
     empty: str = ""
-
-    @property
-    def legend(self) -> list[LegendEntry]:
-        """The definitions of the terms that the list uses."""
-        return get_legend(cell.term for _label, cell in self.rows)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -368,6 +355,6 @@ Block = (
 )
 
 
-def numeric(text: str, term: str = "") -> Column:
+def numeric(text: str, color: str = "") -> Column:
     """Return a right-aligned column for numbers."""
-    return Column(text, "number", term)
+    return Column(text, "number", color)

@@ -43,8 +43,6 @@ class Cell:
     badge: str = ""
     """CSS classes of a badge around the text, if any."""
     link: str = ""
-    term: str = ""
-    """The glossary term that the cell uses, if any. It is defined below the cell's block."""
     percent: int | None = None
     """If set, a progress bar is shown before the text."""
     subject: Cell | None = None

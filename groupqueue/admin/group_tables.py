@@ -18,7 +18,7 @@ from groupqueue.admin.request_state import PageContext
 from groupqueue.common.time_formats import format_exact_time
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.text_formatting import printable
-from groupqueue.reports.glossary import GLOSSARY
+from groupqueue.reports.glossary import GROUP_STATES, get_display_state
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -115,20 +115,18 @@ def state_cell(group: GroupView) -> Cell:
     """Return a badge with the group's state and rate limit."""
     if group.state == "leased" and group.held_since is not None:
         return Cell(
-            _("leased, pause pending"),
+            _("running, pause pending"),
             _("The group will be paused when the current delivery finishes."),
             badge="badge paused",
-            term="leased",
         )
-    # A group that waits for a paused topic is stored as parked, but only an operator ends the wait.
-    state = "paused" if group.state == "parked" and group.paused_topic else group.state
-    text, definition = map(str, GLOSSARY[state])
+    state = get_display_state(group)
+    text, definition = map(str, GROUP_STATES[state])
     if group.rate:
         text = _("%(state)s, rate %(rate)s") % {
             "state": text,
             "rate": printable(group.rate),
         }
-    return Cell(text, definition, badge=f"badge {state}", term=state)
+    return Cell(text, definition, badge=f"badge {state}")
 
 
 def held_reason_cell(group: GroupView) -> Cell:
@@ -163,8 +161,8 @@ def _parked_cells(group: GroupView, now: datetime.datetime) -> Sequence[Cell]:
 
 WAITING = Listing(
     id="waiting",
-    caption=lambda: _("Longest waiting"),
-    empty=lambda: _("No groups are waiting."),
+    caption=lambda: _("Ready, longest wait first"),
+    empty=lambda: _("No groups are waiting for a worker."),
     columns=lambda: (numeric(_("Wait time")),),
     cells=lambda group, _now: (formatting.duration(group.wait_seconds),),
 )
@@ -177,8 +175,8 @@ LARGEST = Listing(
 )
 LEASED = Listing(
     id="leased",
-    caption=lambda: _("Leased, oldest lease first"),
-    empty=lambda: _("No groups are leased."),
+    caption=lambda: _("Running, longest first"),
+    empty=lambda: _("No groups are running."),
     columns=lambda: (
         Column(_("Worker")),
         numeric(_("Token")),
@@ -188,16 +186,16 @@ LEASED = Listing(
 )
 HELD = Listing(
     id="held",
-    caption=lambda: _("Halted and paused"),
+    caption=lambda: _("Halted or paused"),
     empty=lambda: _("No groups are halted or paused."),
-    columns=lambda: (numeric(_("Held for"), "held"), Column(_("Reason"))),
+    columns=lambda: (numeric(_("Blocked for")), Column(_("Reason"))),
     cells=_held_cells,
 )
 PARKED = Listing(
     id="parked",
-    caption=lambda: _("Parked groups, sorted by due time"),
-    empty=lambda: _("No groups are parked."),
-    columns=lambda: (numeric(_("Due in"), "due"),),
+    caption=lambda: _("Postponed, soonest first"),
+    empty=lambda: _("No groups are postponed."),
+    columns=lambda: (numeric(_("Continues in")),),
     cells=_parked_cells,
 )
 

@@ -46,7 +46,7 @@ TIERS = {
     "messages": "Messages queued in this priority tier",
     "groups": "Groups with messages",
     "due": "Groups waiting for a worker",
-    "leased": "Groups leased by a worker",
+    "leased": "Groups that are running",
     "longest_wait_seconds": "Longest time that a group has been waiting for a worker",
 }
 SHARDS = {

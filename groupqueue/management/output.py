@@ -10,7 +10,7 @@ import datetime
 import itertools
 import os
 import unicodedata
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from django.core.management.base import CommandError
@@ -18,7 +18,7 @@ from django.core.management.base import CommandError
 from groupqueue.common.time_formats import format_duration
 from groupqueue.core.display_names import abbreviate_ungrouped, format_payload
 from groupqueue.core.text_formatting import printable, truncate
-from groupqueue.reports.glossary import OUTCOMES, REASONS, STATUSES, get_legend
+from groupqueue.reports.glossary import OUTCOMES, REASONS, STATUSES
 
 Cell = str | int
 
@@ -132,11 +132,6 @@ def state_label(state: str) -> str:
 def reason_label(reason: str) -> str:
     """Return the admin's wording of why a message was halted or dead-lettered."""
     return str(REASONS.get(reason, reason))
-
-
-def legend(states: Iterable[str]) -> str:
-    """Define the given states of groups, as the admin does below its tables."""
-    return "\n".join(f"{entry.label}: {entry.definition}" for entry in get_legend(states))
 
 
 def pluralize(count: int, noun: str) -> str:

@@ -11,6 +11,7 @@ from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.message_history import History
 from groupqueue.management import output
 from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier, message_cells
+from groupqueue.reports.glossary import GROUP_STATES, get_display_state
 from groupqueue.reports.inactive_messages import RelatedMessages
 
 MAX_LOOKUP_CALLS = 600
@@ -95,14 +96,14 @@ def _group_row(view: GroupView, now: datetime.datetime) -> tuple[str | int, ...]
         "halted": output.relative_time(view.held_since, now),
     }.get(view.state, output.relative_time(view.due_at, now))
     reason = output.reason_label(view.held_reason) if view.state == "halted" else view.held_reason
-    state = view.state
-    if state == "parked" and view.paused_topic:  # Only an operator can end this wait.
-        state, since, reason = "paused", EMPTY_VALUE, f"{view.paused_topic} is paused"
+    label, _description = GROUP_STATES[get_display_state(view)]
+    if view.state == "parked" and view.paused_topic:  # Only an operator can end this wait.
+        since, reason = EMPTY_VALUE, f"{view.paused_topic} is paused"
     rate = f"rate {view.rate}" if view.rate else ""
     return (
         _group_name(view),
         view.tier,
-        state,
+        str(label),
         view.depth,
         since,
         view.deliveries,

@@ -2,22 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import NamedTuple
-
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import pgettext_lazy
 
-GLOSSARY = {
-    "due": (pgettext_lazy("state of a group", "due"), _("waiting for a worker")),
-    "leased": (pgettext_lazy("state of a group", "leased"), _("being handled by a worker")),
+from groupqueue.core.inspection.snapshot import GroupView
+
+GROUP_COUNTS = {
+    "due": pgettext_lazy("groups", "Ready"),
+    "leased": pgettext_lazy("groups", "Running"),
+    "parked": pgettext_lazy("groups", "Postponed"),
+    "held": pgettext_lazy("groups", "Halted or paused"),
+}
+"""The heading of each of the counts that add up to a queue's groups."""
+
+GROUP_STATES = {
+    "due": (pgettext_lazy("state of a group", "ready"), _("waiting for a worker")),
+    "leased": (pgettext_lazy("state of a group", "running"), _("being handled by a worker")),
+    "retrying": (pgettext_lazy("state of a group", "retrying"), _("waiting for the next attempt")),
     "parked": (
-        pgettext_lazy("state of a group", "parked"),
-        _("waiting for a retry, delay, rate limit, handler or paused topic"),
+        pgettext_lazy("state of a group", "postponed"),
+        _("waiting for a snooze, a batching window, quarantine or a free slot"),
     ),
-    "held": (pgettext_lazy("state of a group", "held"), _("paused or halted")),
     "unhandled": (
-        pgettext_lazy("state of a group", "unhandled"),
+        pgettext_lazy("state of a group", "no handler"),
         _("no worker has a handler for the first message"),
     ),
     "scheduled": (
@@ -34,7 +41,7 @@ GLOSSARY = {
         _("blocked by a message that failed permanently"),
     ),
 }
-"""The label and the definition of each term."""
+"""The label and the description of each result of `get_display_state()`."""
 
 REASONS = {
     "max_attempts": _("no attempts left"),
@@ -103,19 +110,10 @@ COUNTERS = {
 """The label of each of a queue's lifetime counters."""
 
 
-class LegendEntry(NamedTuple):
-    """A term that is defined below a block."""
-
-    term: str
-    label: str
-    definition: str
-
-
-def get_legend(terms: Iterable[str]) -> list[LegendEntry]:
-    """Return the given terms with their labels and definitions, in the glossary's order."""
-    used = set(terms)
-    return [
-        LegendEntry(term, str(label), str(text))
-        for term, (label, text) in GLOSSARY.items()
-        if term in used
-    ]
+def get_display_state(group: GroupView) -> str:
+    """Return a group's key in `GROUP_STATES`, which tells apart the reasons for being parked."""
+    if group.state != "parked":
+        return group.state
+    if group.paused_topic:  # Only an operator can end this wait.
+        return "paused"
+    return "retrying" if group.failures else "parked"

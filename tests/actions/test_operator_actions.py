@@ -161,8 +161,8 @@ def test_retry_says_why_there_is_nothing_to_retry(helper: QueueHelper) -> None:
     helper.queue.pause("stopped")
     publish("note", 1, group="later", delay=3600, hold=True)
     helper.publish("ready")
-    causes = {"busy": "leased", "limited": "rate limit", "wide": "leased", "stopped": "paused"}
-    causes |= {"later": "scheduled", "ready": "already due", "missing": "no messages"}
+    causes = {"busy": "running", "limited": "rate limit", "wide": "running", "stopped": "paused"}
+    causes |= {"later": "scheduled", "ready": "is ready", "missing": "no messages"}
 
     for group, cause in causes.items():
         assert cause in run_cli("retry", group).error, group

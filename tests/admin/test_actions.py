@@ -137,7 +137,7 @@ def test_leased_message_cannot_be_skipped(
 
     ((level, text),) = get_messages(response)
     assert level == "warning"
-    assert "leased" in text
+    assert "running" in text
     assert default_client.llen(f"{shard.prefix}:q:order-17") == 1
 
 

@@ -42,18 +42,16 @@ def test_counts_are_shown_for_each_tier(
     rows = [[cell.text for cell in row.values()][:-1] for row in page.tables["tiers"]]
     assert list(page.totals["tiers"])[:-1] == [
         "Tier",
-        "Due",
-        "Leased",
-        "Parked",
-        "Held",
+        "Ready",
+        "Running",
+        "Postponed",
+        "Halted or paused",
         "Messages",
     ]
     assert [" ".join(row) for row in rows] == [
         "4 1 1 0 1 6", "3 0 0 0 0 0", "2 0 0 1 0 2", "1 0 0 0 0 0", "0 1 0 0 1 5",
     ]  # fmt: skip
     assert " ".join([cell.text for cell in page.totals["tiers"].values()][:-1]) == "All 2 1 1 2 13"
-    for term in ("Due", "Leased", "Parked", "Held"):
-        assert f"<dfn>{term}:</dfn>" in page.html
 
 
 def test_longest_wait_tooltip_shows_exact_value(
@@ -82,7 +80,7 @@ def test_leased_group_row_shows_worker_token_and_lease_expiry(
     (row,) = get_groups(viewer, "leased").tables["leased"]
 
     assert row["Group"].text == "leased-1"
-    assert row["State"].text == "leased"
+    assert row["State"].text == "running"
     assert row["Worker"].text == "worker-1"
     assert row["Token"].text == token.decode()
     assert row["Lease expires in"].text.startswith(("4 min", "5 min 0 s"))
@@ -100,7 +98,7 @@ def test_halted_and_paused_group_rows_show_state_and_reason(
     assert halted["Reason"] == ("no attempts left", "max_attempts")
     assert halted["Last error"].text == "ValueError: no such day"
     assert halted["Messages"].text == "3"
-    assert halted["Held for"].title.startswith("20")
+    assert halted["Blocked for"].title.startswith("20")
     assert rows["paused-1"]["State"].text == "paused"
     assert rows["paused-1"]["Reason"].text == "by alice"
 
@@ -111,8 +109,8 @@ def test_parked_group_row_shows_due_time_and_last_error(
     (row,) = get_groups(viewer, "parked").tables["parked"]
 
     assert row["Group"].text == "parked-1"
-    assert row["State"].text == "parked"
-    assert row["Due in"].text.startswith(("4 min", "5 min 0 s"))
+    assert row["State"].text == "retrying"
+    assert row["Continues in"].text.startswith(("4 min", "5 min 0 s"))
     assert row["Last error"].text == "TimeoutError: the bank did not answer"
 
 
@@ -124,7 +122,7 @@ def test_group_paused_while_leased_shows_both_states_and_resume_button(
 
     page = get_groups(manager, "leased")
 
-    assert page.tables["leased"][0]["State"].text == "leased, pause pending"
+    assert page.tables["leased"][0]["State"].text == "running, pause pending"
     # A message can't be skipped while it is leased.
     assert {form.name() for form in page.actions()} == {"resume"}
 
@@ -144,17 +142,18 @@ def test_rate_limited_and_scheduled_groups_are_labelled_in_parked_table(
     first, second = get_groups(viewer, "parked").tables["parked"]
 
     assert (first["Group"].text, first["State"].text) == ("limited", "rate-limited, rate 1/h")
-    assert first["Due in"].text.startswith(("59 min", "1 h 0 min"))
+    assert first["Continues in"].text.startswith(("59 min", "1 h 0 min"))
     assert (second["Group"].text, second["State"].text) == ("held", "scheduled")
 
 
 def test_every_state_has_a_label(shard: RedisTransport) -> None:
     shard.publish("order-17", b"")
     [view] = get_queue().snapshot().waiting
+    labels = {"due": "ready", "leased": "running", "parked": "postponed", "unhandled": "no handler"}
 
     for state in get_args(GroupState):
         cell = state_cell(dataclasses.replace(view, state=state))
-        assert (cell.text, cell.badge) == (state, f"badge {state}")
+        assert (cell.text, cell.badge) == (labels.get(state, state), f"badge {state}")
 
 
 def test_stopped_queue_shows_notice(
@@ -377,7 +376,7 @@ def test_number_of_redis_calls_is_independent_of_group_count(
     page = get_page(viewer, page_url)
 
     assert calls_made == ["inspect", "trend", "trend", "sample", "sample", "trend", "late"]
-    assert page.totals["tiers"]["Due"].text == "100,000"
+    assert page.totals["tiers"]["Ready"].text == "100,000"
 
 
 # Several queues -----------------------------------------------------------------------

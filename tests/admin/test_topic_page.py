@@ -164,7 +164,7 @@ def test_queue_that_only_waits_for_a_retry_has_nothing_due(
 ) -> None:
     fail(helper, "retrying", TOPIC)
 
-    assert get_page(viewer, admin_url("now")).counters["Time to drain"] == "nothing due"
+    assert get_page(viewer, admin_url("now")).counters["Time to drain"] == "nothing ready"
 
 
 def test_task_has_its_own_statistics(helper: QueueHelper) -> None:

@@ -158,6 +158,8 @@ def test_stats_text_output(helper: QueueHelper) -> None:
     assert lines[1].startswith("queue default at ")
     [total] = [line.split() for line in lines if line.startswith("all ")]
     assert total[1:7] == ["5", "1", "1", "1", "2", "6"]
+    [heading] = [line for line in lines if line.startswith("TIER")]
+    assert re.split(" {2,}", heading)[2:6] == ["READY", "RUNNING", "POSTPONED", "HALTED OR PAUSED"]
     assert "halted groups: 1, dead letters: 0" in result.stdout
     assert "no workers" in result.stdout
 
@@ -266,6 +268,8 @@ def test_group_list_shows_times_and_reasons(helper: QueueHelper) -> None:
     text = run_cli("groups").stdout
 
     rows = {line.split()[0]: line for line in text.splitlines()[1:]}
+    states = [rows[group].split()[2] for group in ("due", "leased", "parked")]
+    assert states == ["ready", "running", "retrying"]
     assert "left" in rows["leased"]
     assert "worker-7" in rows["leased"]
     assert re.search(r"in (1 h 0|5\d) min", rows["parked"])

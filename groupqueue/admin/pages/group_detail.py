@@ -192,16 +192,14 @@ def _detail_rows(explanation: Explanation, queue: str) -> Iterator[tuple[str, Ce
         label = _("Waiting for a worker since") if view.state == "due" else _("Waiting until")
         yield label, formatting.timestamp(view.due_at)
     if explanation.leased_since:
-        yield (
-            _("Leased since"),
-            replace(formatting.timestamp(explanation.leased_since), term="leased"),
-        )
+        yield _("Running since"), formatting.timestamp(explanation.leased_since)
         host = explanation.holder.get("host")
         pid = explanation.holder.get("pid")
         process = " ".join(part for part in (host, pid) if part)
         yield _("Worker"), formatting.plain(process or view.holder)
     if view.held_since:
-        yield _("Held since"), replace(formatting.timestamp(view.held_since), term="held")
+        label = _("Halted since") if view.state == "halted" else _("Paused since")
+        yield label, formatting.timestamp(view.held_since)
         yield _("Reason"), held_reason_cell(view)
     configured = conf.get_config(queue).rates.group
     default_rate = configured.text if configured else ""

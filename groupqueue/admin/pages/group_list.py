@@ -8,12 +8,14 @@ from typing import cast
 from django.utils.translation import gettext as _
 
 from groupqueue.admin import formatting
+from groupqueue.admin.backlog_tables import STATES
 from groupqueue.admin.components import Block, Notice, Switch, Tab
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import HELD, LARGEST, LEASED, PARKED, WAITING, groups_table
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.group_ranking import Order, RankedGroups
 from groupqueue.core.inspection.snapshot_merging import read_snapshot, sum_tiers
+from groupqueue.reports.glossary import GROUP_COUNTS
 
 GROUPS_PER_PAGE = 50
 LISTINGS = {
@@ -40,13 +42,8 @@ def get_blocks(context: PageContext) -> list[Block]:
     if page.cursor:
         url = context.url("groups", order=order, cursor=page.cursor)
         next_link = Cell(_("Next page"), link=url)
-    labels = {
-        "waiting": _("Due"),
-        "leased": _("Leased"),
-        "parked": _("Parked"),
-        "held": _("Held"),
-        "messages": _("Most messages"),
-    }
+    labels = {name: str(GROUP_COUNTS[state]) for state, name in STATES.items()}
+    labels["messages"] = _("Most messages")
     tabs = [
         Tab(labels[name], context.url("groups", order=name), is_current=name == order)
         for name in LISTINGS

@@ -118,7 +118,7 @@ def _drain_cell(snapshot: Snapshot, trend: Trend) -> Cell:
     # A leased group isn't counted as due, although messages may wait behind its running call.
     may_wait_behind_call = totals["leased"] > 0 and totals["messages"] > totals["groups"]
     if not totals["due"] and not may_wait_behind_call:
-        return Cell(_("nothing due"), style="number quiet")
+        return Cell(_("nothing ready"), style="number quiet")
     minute = trend.minutes[-2]  # The current minute is incomplete.
     is_growing = minute.published > minute.finished + minute.declined
     return Cell(_("growing") if is_growing else _("not draining"), style="number")

@@ -69,7 +69,7 @@ FAULT_KINDS = {
         "error", "has a slot assigned to a subgroup that doesn't exist: {detail}"
     ),
     "bad-width": FaultKind("error", "is a concurrent group with a non-numeric width: {detail}"),
-    "lock-without-messages": FaultKind("error", "is leased but has no messages"),
+    "lock-without-messages": FaultKind("error", "has a lease but no messages"),
     "left-over": FaultKind("error", "is empty but has leftover data: {detail}"),
     "bad-message": FaultKind(
         "error", "has a malformed message at index {detail}", is_repairable=False

@@ -87,7 +87,7 @@ class Command(BaseCommand):
         parser.add_argument(
             "--priority-share",
             type=_share,
-            help="Fraction of claims to reserve for the highest priority tier that has due groups"
+            help="Fraction of claims to reserve for the highest priority tier that has ready groups"
             " (default: the PRIORITY_SHARE setting).",
         )
         parser.add_argument(

@@ -179,7 +179,8 @@ def _add_groups_arguments(parser: CommandParser) -> None:
     exclusive.add_argument(
         "--state",
         choices=list(STATES),
-        help='Only list groups in this state. "held" means paused or halted.',
+        help="Only list the groups that are ready (due), running (leased), postponed (parked), or"
+        " halted or paused (held).",
     )
     exclusive.add_argument(
         "--order",
@@ -244,7 +245,7 @@ READ_SUBCOMMANDS = (
     WORKERS,
     Subcommand(
         name="groups",
-        help="List due, leased, parked, paused and halted groups.",
+        help="List ready, running, postponed, halted and paused groups.",
         handle=groups,
         add_arguments=_add_groups_arguments,
     ),

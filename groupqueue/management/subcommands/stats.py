@@ -20,11 +20,9 @@ from groupqueue.management.subcommands.workers import format_workers
 from groupqueue.management.tables import NAME_COLUMN
 from groupqueue.outbox.backlog import Backlog, get_backlog
 from groupqueue.queues import Queue
-from groupqueue.reports.glossary import COUNTERS
+from groupqueue.reports.glossary import COUNTERS, GROUP_COUNTS
 from groupqueue.reports.problems import wording
 from groupqueue.reports.statistics import serialize_stats
-
-_TIER_COLUMNS = ("tier", "groups", "due", "leased", "parked", "held", "messages", "longest wait")
 
 
 @allow_partial
@@ -79,7 +77,7 @@ def _add_limits(parser: CommandParser) -> None:
         "--max-lag",
         type=arguments.seconds,
         metavar="SECONDS",
-        help="Exit with status 4 if a due group has waited longer than SECONDS.",
+        help="Exit with status 4 if a ready group has waited longer than SECONDS.",
     )
     parser.add_argument(
         "--max-dead",
@@ -153,9 +151,8 @@ def _format_stats(
                     *_outbox_lines(backlog or Backlog()),
                 )
             ),
-            output.table(_TIER_COLUMNS, rows),
+            _totals_table("tier", rows),
             *_shard_table(document.get("shards", ())),
-            output.legend(_TIER_COLUMNS),
             f"halted groups: {snapshot.halted:,}, dead letters: {snapshot.dead_letters:,}\n"
             + (counters or ("" if snapshot.unavailable_shards else "nothing published yet")),
             format_workers([*snapshot.workers, *snapshot.lost_workers], snapshot),
@@ -198,14 +195,19 @@ def _format_counters(snapshot: Snapshot) -> str:
     )
 
 
+def _totals_table(heading: str, rows: Sequence[Sequence[str | int]]) -> str:
+    states = map(str, GROUP_COUNTS.values())
+    return output.table((heading, "groups", *states, "messages", "longest wait"), rows)
+
+
 def _totals_row(name: str, totals: dict[str, Any]) -> tuple[str | int, ...]:
     longest = _format_wait(totals["longest_wait_seconds"], totals["due"])
-    return (name, *(totals[column] for column in _TIER_COLUMNS[1:-1]), longest)
+    return (name, *(totals[key] for key in ("groups", *GROUP_COUNTS, "messages")), longest)
 
 
 def _shard_table(shards: Sequence[dict[str, Any]]) -> list[str]:
     rows = [_totals_row(str(totals["shard"]), totals) for totals in shards]
-    return [output.table(("shard", *_TIER_COLUMNS[1:]), rows)] if rows else []
+    return [_totals_table("shard", rows)] if rows else []
 
 
 def _resharding_lines(queue: Queue) -> list[str]:
