@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import sqlite3
 import threading
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -31,6 +29,7 @@ from tests.durable.conftest import (
     relay,
     unavailable,
 )
+from tests.durable.sql_helpers import sqlite_locked
 from tests.durable.task_handlers import _task_handlers  # noqa: F401 - a fixture
 from tests.management.conftest import run_cli
 from tests.shards.conftest import group_in_shard, reshard
@@ -47,17 +46,6 @@ def assert_only_others_run(index: int = 1) -> None:
     run_until_empty()
     assert shop.calls == [(17, cents) for cents in range(3) if cents != index]
     assert count_rows() == (0, 0)
-
-
-@contextlib.contextmanager
-def sqlite_locked(mode: str = "IMMEDIATE") -> Iterator[None]:
-    """Hold the lock, as a running `once` task does, and don't let this thread wait for it."""
-    with connection.cursor() as cursor:
-        cursor.execute("PRAGMA journal_mode = DELETE")
-        cursor.execute("PRAGMA busy_timeout = 0")
-    with contextlib.closing(sqlite3.connect(connection.settings_dict["NAME"])) as other:
-        other.execute(f"BEGIN {mode}")
-        yield
 
 
 def is_asked_to_stop(lease: Any) -> bool:

@@ -38,8 +38,10 @@ from groupqueue.outbox.sql import to_array
 
 MAX_ROWS_PER_QUERY = 1000
 MAX_FENCE_STEP_MS = 60_000
+LOCK_WAIT_MS = 100
+"""How long to wait for a record that another transaction is writing, outside a call."""
+SUPERSEDED = "superseded"
 
-_SUPERSEDED = "superseded"
 _FENCES = HandledMessages._meta.db_table
 _RECORDS = InboxRecord._meta.db_table
 _INSERT_FENCES = (
@@ -201,7 +203,7 @@ def record_ending(using: str, delivery: Delivery, ending: Ending) -> None:
             using,
             f"{query} SET ending = %s, error = %s WHERE queue_key = %s AND {condition}"
             " AND (message_id = %s OR ending = %s)",  # Another may have run before it was replaced.
-            [ending.outcome, ending.error, queue_key, *values, delivery.id, _SUPERSEDED],
+            [ending.outcome, ending.error, queue_key, *values, delivery.id, SUPERSEDED],
         )
 
 
@@ -212,7 +214,7 @@ def read_endings(using: str, queue: str, message_ids: Collection[str]) -> dict[s
         f"SELECT message_id, ending, error FROM {sql.scan(using, InboxRecord, 'gq_inbox_message')}"
         f" WHERE queue_key = %s AND {condition} AND ending <> %s"
     )
-    rows = sql.select(using, query, [queries.get_queue_key(queue), *values, _SUPERSEDED])
+    rows = sql.select(using, query, [queries.get_queue_key(queue), *values, SUPERSEDED])
     return {message_id: Ending(outcome, bytes(error)) for message_id, outcome, error in rows}
 
 
@@ -241,11 +243,14 @@ def probe(using: str, delivery: Delivery) -> bool | None:
 
 
 def record_superseded(using: str, delivery: Delivery, message_ids: Collection[str]) -> None:
-    """Record the messages that a delivery has replaced, so that they are skipped if they return."""
+    """Record the messages that a delivery has replaced, unless they have records already.
+
+    This only repeats what `removals.supersede` has decided, so it needs no fence.
+    """
     fields = {
         "queue_key": queries.get_queue_key(delivery.queue),
         "group_name": _group_bytes(delivery),
-        "ending": _SUPERSEDED,
+        "ending": SUPERSEDED,
     }
     for chunk in chunked(list(message_ids), MAX_ROWS_PER_QUERY):
         records = [
@@ -264,7 +269,7 @@ def has_any_run(using: str, queue: str, message_ids: Collection[str]) -> bool:
     """Return whether any of these messages has a record of a call of its own."""
     query, values = _select_records(using, queue, message_ids)
     query += " AND (ending IS NULL OR ending <> %s) LIMIT 1"
-    return bool(sql.select(using, query, [*values, _SUPERSEDED]))
+    return bool(sql.select(using, query, [*values, SUPERSEDED]))
 
 
 def refresh(using: str, queue: str, message_ids: Collection[str]) -> None:
@@ -276,6 +281,12 @@ def refresh(using: str, queue: str, message_ids: Collection[str]) -> None:
         f"{query} WHERE queue_key = %s AND {condition}",
         [now_ms(), queries.get_queue_key(queue), *values],
     )
+
+
+@cache
+def limit_idle_time(seconds: float) -> str:
+    """Return a condition that makes PostgreSQL end the transaction if it is idle for this long."""
+    return _LIMIT_IDLE_TIME.format(min(math.ceil(seconds * 1000), _MAX_SETTING_MS))
 
 
 def _build_fence_write(
@@ -312,8 +323,9 @@ def _insert_record_and_roll_back(using: str, delivery: Delivery) -> None:
     """
     queue_key = queries.get_queue_key(delivery.queue)
     with query_timeout(connections[using]), transaction.atomic(using=using):
-        limit = _limit_idle_time(TIMEOUT_SECONDS)
-        sql.insert(using, f"SELECT set_config('lock_timeout', '100ms', true), {limit}", [])
+        limit = limit_idle_time(TIMEOUT_SECONDS)
+        query = f"SELECT set_config('lock_timeout', '{LOCK_WAIT_MS}ms', true), {limit}"
+        sql.insert(using, query, [])
         values = [delivery.id, _group_bytes(delivery), queue_key, now_ms()]
         sql.insert(using, f"{_INSERT_RECORDS} VALUES (%s, %s, %s, %s)", values)
         transaction.set_rollback(True, using=using)
@@ -325,11 +337,6 @@ def _get_fence_ms(queue: str) -> int:
     # Rounding up extends the row's retention, so limit it to 1% of that.
     step_ms = max(1, min(MAX_FENCE_STEP_MS, round(retention_ms / 100)))
     return math.ceil(now_ms() / step_ms) * step_ms
-
-
-@cache
-def _limit_idle_time(seconds: float) -> str:
-    return _LIMIT_IDLE_TIME.format(min(math.ceil(seconds * 1000), _MAX_SETTING_MS))
 
 
 def _select_fences(using: str, queue: str, keys: Collection[str]) -> sql.Fragment:
@@ -385,7 +392,7 @@ def _write_postgresql(
     queue_key = queries.get_queue_key(queue)
     seen_ms = now_ms()
     # This condition is always true. It sets the timeout without another round trip.
-    set_timeout = _limit_idle_time(idle_seconds) if idle_seconds else "true"
+    set_timeout = limit_idle_time(idle_seconds) if idle_seconds else "true"
     if len(records) == 1:  # Planning the general statement costs more than running this one.
         write_fences, values = _fence_statement(using, queue, writes[0])
         new_records = f"SELECT %s, %s, %s, %s FROM fences WHERE {set_timeout}"

@@ -9,9 +9,9 @@ returns the *candidates* that follow it. For a group with the matching messages 
 
 The older messages are removed before the handler is called, so a crash cannot bring them back.
 
-A failover can bring them back, so `once` records their ids in the inbox, and skips them. The script
-stores the ids with the survivor. They are recorded before the survivor runs or is replaced in turn,
-in whichever of its deliveries gets that far.
+A failover can bring them back. On a durable queue, `once` therefore records their ids in the inbox
+before each round that removes them, and skips them later; see outbox/inbox/removals.py. The script
+also stores the ids with the survivor, whose ending they share.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from groupqueue.core.calls import Flow
 from groupqueue.core.calls.worker import Candidates, Survivor
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.generated_groups import is_generated
-from groupqueue.core.messages import MAX_BATCH, Lease, Leased
+from groupqueue.core.messages import MAX_BATCH, Leased
 from groupqueue.core.settlements import Settlement
 from groupqueue.handlers import Handler
 from groupqueue.handlers.validation import validate_payload
@@ -129,12 +129,14 @@ def _apply_reply(  # noqa: PLR0911 - each return is one outcome of the round
     table.mark_waiting(owned)
     # "more" means that further candidates may follow. They only matter if all of these matched.
     has_more = reply.status == "more" and count == len(reply.messages)
-    if count and reply.superseded_ids:
-        is_recorded = _record_superseded(owned, handler, reply.superseded_ids)
-        if not is_recorded:
+    matching = reply.messages[:count]
+    if matching and handler.once and owned.source.queue.outbox:
+        may_replace = _may_replace(owned, handler.once, matching, reply.superseded_ids)
+        if may_replace is None:
+            table.resolve(owned, Settlement.release(owned.lease))
+        if not may_replace:
             return None
-    if count:
-        matching = reply.messages[:count]
+    if matching:
         return _build_next_request(owned, handler, survivor, matching, has_more=has_more)
     if has_more:  # The script reached its limit before reading any of this group's candidates.
         return survivor._replace(position=0)
@@ -148,15 +150,11 @@ def _build_next_request(
     matching: Sequence[Leased],
     *,
     has_more: bool,
-) -> Survivor | None:
-    """Return a request that makes the last matching message the head, or None if that is unsafe."""
+) -> Survivor:
+    """Return a request that makes the last matching message the head."""
     head = owned.lease
     config = owned.source.queue
     newest = head.of(matching[-1])  # The same lease, with that message as its head.
-    if handler.once and config.outbox:
-        replaced_ids = [head.id, *(message.id for message in matching[:-1])]
-        if _may_have_committed(config, handler.once, newest, replaced_ids):
-            return None
 
     # The newest message inherits the head's crashes, because it probably crashes for the same
     # reason. It stays below the limit, so that it always gets one delivery.
@@ -171,41 +169,42 @@ def _build_next_request(
     )
 
 
-def _record_superseded(owned: OwnedLease, handler: Handler[Any], ids: Sequence[str]) -> bool:
-    """Record the messages that the head has replaced, and return whether that succeeded.
+def _may_replace(
+    owned: OwnedLease, using: str, matching: Sequence[Leased], earlier_ids: Sequence[str]
+) -> bool | None:
+    """Ask the inbox whether the last matching message may replace those before it.
 
-    Redis forgets their ids when the head is replaced. The call records them again, because its
-    middleware may select another database.
-    """
-    from groupqueue.worker.execution import inbox  # noqa: PLC0415 - needs the outbox app
-
-    try:
-        inbox.record_superseded(handler.once, owned.deliveries[0], ids)
-    except Exception:  # The head's own call reports that the database is unavailable.
-        return False
-    return True
-
-
-def _may_have_committed(
-    config: conf.QueueConfig, using: str, lease: Lease, replaced_ids: Sequence[str]
-) -> bool:
-    """Return whether `once` may skip a survivor, or has run a message that it would replace.
-
-    For example, A has run, B is published, and after a data loss the outbox resends A behind B. If
-    A replaced B and was then skipped, no call would see B's changes. If A's first call is still
-    running, `verifies_lease` in `call_once` keeps that call from committing.
+    It may not if `once` would skip it. For example, A has run, B is published, and after a data
+    loss the outbox resends A behind B. If A replaced B and was then skipped, no call would see B's
+    changes. If A's first call is still running, `verifies_lease` in `call_once` keeps that call
+    from committing.
 
     Nor may B replace A after A has committed, or A would report B's outcome instead of its own.
+
+    Args:
+        owned: The group's lease.
+        using: Alias of the inbox's database.
+        matching: The candidates that can be coalesced with the head.
+        earlier_ids: The messages that the head has replaced. Redis forgets them with the head, and
+            a worker of an older release may not have recorded them.
+
+    Returns:
+        The answer, or None if the question must be asked again at the group's next claim.
     """
     from groupqueue.worker.execution import inbox  # noqa: PLC0415 - needs the outbox app
 
-    delivery = Delivery(lease, config.codec.decode(lease.payload), config.name)
+    config = owned.source.queue
+    newest = owned.lease.of(matching[-1])
+    survivor = Delivery(newest, config.codec.decode(newest.payload), config.name)
+    replaced_ids = [owned.lease.id, *(message.id for message in matching[:-1])]
     try:
-        if inbox.is_recorded(using, delivery) is not False:  # None means unknown.
-            return True
-        return inbox.has_any_run(using, config.name, replaced_ids)
+        if config.durable:
+            return inbox.supersede(using, survivor, replaced_ids, earlier_ids)
+        if inbox.is_recorded(using, survivor) is not False:  # None means unknown.
+            return False
+        return not inbox.has_any_run(using, config.name, replaced_ids)
     except Exception:  # The head's own call reports that the database is unavailable.
-        return True
+        return False
 
 
 def _count_matching(owned: OwnedLease, handler: Handler[Any], messages: Sequence[Leased]) -> int:

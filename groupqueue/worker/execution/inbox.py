@@ -24,6 +24,7 @@ from groupqueue.core.text_formatting import format_error
 from groupqueue.database.query_timeouts import query_timeout
 from groupqueue.exceptions import GroupQueueError, Snooze, StaleLease, TaskCancelled
 from groupqueue.outbox.inbox import queries as inbox_queries
+from groupqueue.outbox.inbox import removals
 from groupqueue.outbox.inbox.transaction import autocommit
 from groupqueue.worker.call import AttemptOutcome, HandlerCall
 from groupqueue.worker.execution.exactly_once import acall_once, call_once, to_error
@@ -87,7 +88,8 @@ def read_inbox(
     If possible, the same query also reads and caches the state of prefetched messages.
     """
     for owned in call.leases:
-        # Coalescing has removed these messages. If a failover restores them, they must be skipped.
+        # The dispatcher has recorded these, unless a middleware has selected another database, or
+        # a worker of an older release has merged them.
         if owned.superseded_ids:
             inbox_queries.record_superseded(using, owned.deliveries[0], owned.superseded_ids)
     is_batch = len(call.deliveries) > 1
@@ -106,10 +108,23 @@ def read_inbox(
     return state.of(deliveries[0])
 
 
-def record_superseded(using: str, delivery: Delivery, message_ids: Sequence[str]) -> None:
-    """Record the messages that a delivery has replaced, outside a call."""
+def supersede(
+    using: str, survivor: Delivery, replaced_ids: Sequence[str], earlier_ids: Sequence[str]
+) -> bool | None:
+    """Record that a message replaces others, and return whether it may.
+
+    `earlier_ids` are the messages that the first of those has replaced. None means that another
+    call holds SQLite's write lock, so that the group's call couldn't run now either.
+    """
     with autocommit(using):
-        inbox_queries.record_superseded(using, delivery, message_ids)
+        # Unlike the records, this includes what older workers have handled.
+        if inbox_queries.read(using, [survivor]).handled_ids:
+            return False
+    inbox = removals.Inbox(using, survivor.queue, survivor.group)
+    try:
+        return removals.supersede(inbox, survivor.id, replaced_ids, earlier_ids)
+    except removals.Locked:
+        return None if connections[using].vendor == "sqlite" else False
 
 
 def recover_commit(call: HandlerCall) -> bool:

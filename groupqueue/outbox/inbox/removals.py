@@ -1,0 +1,137 @@
+"""Record that a waiting `once` call of a durable queue is superseded, before Redis removes it.
+
+A loss can return calls in another order, and a stalled worker can act on the old order at any time.
+The database therefore decides each merge, by one rule: *a call is only superseded by a call that
+has no record at that moment*. Calls can't supersede each other in a cycle, because the last one to
+get a record would have needed a survivor without one.
+
+The unique index of the records enforces the rule, whatever the isolation level.
+"""
+
+# ruff: noqa: S608 - only table names and placeholders are interpolated
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection, Iterator, Mapping
+from typing import NamedTuple
+
+from django.db import OperationalError, connections, transaction
+
+from groupqueue.core.database_errors import ErrorKind, classify
+from groupqueue.database.query_timeouts import TIMEOUT_SECONDS, query_timeout
+from groupqueue.outbox import queries, sql
+from groupqueue.outbox.inbox.queries import (
+    LOCK_WAIT_MS,
+    MAX_ROWS_PER_QUERY,
+    SUPERSEDED,
+    limit_idle_time,
+)
+from groupqueue.outbox.inbox.transaction import autocommit
+from groupqueue.outbox.models import InboxRecord
+
+_RESERVED = "reserved"
+"""The ending of a record that only serves as a lock, and is deleted before the commit."""
+
+
+class Locked(Exception):
+    """Another transaction is writing one of the records or, on SQLite, anything at all."""
+
+
+class Inbox(NamedTuple):
+    """Where the records of one group's messages are stored."""
+
+    using: str
+    queue: str
+    group: str
+
+
+def supersede(
+    inbox: Inbox, survivor_id: str, replaced_ids: Collection[str], earlier_ids: Collection[str] = ()
+) -> bool:
+    """Record that a call replaces others, and return whether it may.
+
+    It may not if it has a record itself, or if one of the others has run. `earlier_ids` have
+    already been replaced, so they are recorded too, but have no say.
+
+    Raises:
+        Locked: If that can't be decided without waiting.
+    """
+    wanted = dict.fromkeys(replaced_ids, SUPERSEDED) | {survivor_id: _RESERVED}
+    endings = dict.fromkeys(earlier_ids, SUPERSEDED) | wanted
+    using = inbox.using
+    with autocommit(using), _limit_sqlite_wait(using), _transaction(inbox, endings):
+        stored = _insert_missing(inbox, endings)
+        if any(stored.get(message_id) != ending for message_id, ending in wanted.items()):
+            transaction.set_rollback(True, using=using)
+            return False
+        condition, values = _has_id(inbox, [survivor_id])
+        start = sql.delete_from(using, InboxRecord, "gq_inbox_message")
+        sql.execute(using, f"{start} WHERE {condition}", values, settings={})
+    return True
+
+
+@contextlib.contextmanager
+def _transaction(inbox: Inbox, message_ids: Collection[str]) -> Iterator[None]:
+    """Run a block that inserts these records. Raise Locked instead of waiting long for one."""
+    using = inbox.using
+    connection = connections[using]
+    is_outermost = not connection.in_atomic_block
+    try:
+        if connection.vendor == "mysql":  # It has no lock timeout for a single transaction.
+            query, values = _select_endings(inbox, message_ids)
+            sql.select(using, f"{query} FOR UPDATE NOWAIT", values)
+        with query_timeout(connection), transaction.atomic(using=using):
+            if connection.vendor == "postgresql" and is_outermost:
+                settings = {**sql.INDEXED, "lock_timeout": f"{LOCK_WAIT_MS}ms"}
+                calls = [f"set_config('{name}', '{text}', true)" for name, text in settings.items()]
+                columns = ", ".join([*calls, limit_idle_time(TIMEOUT_SECONDS)])
+                sql.select(using, f"SELECT {columns}", settings={})
+            yield
+    except OperationalError as error:
+        if classify(error) is ErrorKind.LOCK_TIMEOUT or "database is locked" in str(error):
+            raise Locked(str(error)) from error
+        raise
+
+
+@contextlib.contextmanager
+def _limit_sqlite_wait(using: str) -> Iterator[None]:
+    """Wait only briefly for SQLite's write lock, which a `once` call holds while it runs."""
+    if connections[using].vendor != "sqlite":
+        yield
+        return
+    [(usual_ms,)] = sql.select(using, "PRAGMA busy_timeout")
+    session = connections[using].connection
+    session.execute(f"PRAGMA busy_timeout = {LOCK_WAIT_MS}")
+    try:
+        yield
+    finally:
+        session.execute(f"PRAGMA busy_timeout = {usual_ms}")
+
+
+def _insert_missing(inbox: Inbox, endings: Mapping[str, str]) -> dict[str, str | None]:
+    """Insert the records that don't exist yet, and return the endings of all of them, by id."""
+    fields = {
+        "queue_key": queries.get_queue_key(inbox.queue),
+        "group_name": inbox.group.encode(errors="surrogateescape"),
+        "seen_ms": queries.now_ms(),
+    }
+    # Inserting in order of id keeps two of these transactions from deadlocking.
+    records = [
+        InboxRecord(message_id=message_id, ending=ending, **fields)
+        for message_id, ending in sorted(endings.items())
+    ]
+    manager = InboxRecord.objects.using(inbox.using)
+    manager.bulk_create(records, batch_size=MAX_ROWS_PER_QUERY, ignore_conflicts=True)
+    return dict(sql.select(inbox.using, *_select_endings(inbox, endings), settings={}))
+
+
+def _select_endings(inbox: Inbox, message_ids: Collection[str]) -> sql.Fragment:
+    table = sql.scan(inbox.using, InboxRecord, "gq_inbox_message")
+    condition, values = _has_id(inbox, message_ids)
+    return f"SELECT message_id, ending FROM {table} WHERE {condition}", values
+
+
+def _has_id(inbox: Inbox, message_ids: Collection[str]) -> sql.Fragment:
+    condition, values = sql.is_in(inbox.using, "message_id", message_ids)
+    return f"queue_key = %s AND {condition}", [queries.get_queue_key(inbox.queue), *values]

@@ -1,0 +1,120 @@
+"""Tests that the database decides which `once` calls supersede which."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest import mock
+
+import pytest
+from django.db import transaction
+
+from groupqueue import Delivery, handler, publish
+from groupqueue.outbox.durable.rows import KeptRows
+from groupqueue.outbox.inbox import removals
+from groupqueue.outbox.models import InboxRecord, OutgoingMessage
+from groupqueue.testing import run_until_empty
+from groupqueue.transport.connections import get_transport
+from groupqueue.worker.execution import executor
+from tests.durable.conftest import (
+    ALL_DATABASES,
+    ALL_SERVERS,
+    Snapshots,
+    count_rows,
+    payloads,
+    publish_range,
+    record,
+    relay,
+)
+from tests.durable.sql_helpers import before_statement, in_other_thread, run, sqlite_locked
+from tests.tasks.job_helpers import plan
+
+INBOX = removals.Inbox("default", "default", "group")
+
+
+def publish_in_overlapping_transactions(snapshots: Snapshots) -> None:
+    """Leave the messages 2 and 1 in Redis, and their pending rows in the opposite order."""
+    publish("t", 1, group="group")
+    slow_row = OutgoingMessage.objects.get()
+    OutgoingMessage.objects.all().delete()
+    snapshots.flush()
+    publish("t", 2, group="group")
+    slow_row.save()
+    with mock.patch.object(KeptRows, "keep", side_effect=SystemExit), pytest.raises(SystemExit):
+        relay()  # The sender dies before it has kept the rows.
+    assert (payloads(), count_rows()) == ([2, 1], (2, 0))
+
+
+@ALL_SERVERS
+@pytest.mark.parametrize("other_finishes_first", [False, True])
+def test_calls_do_not_supersede_each_other_across_a_loss(
+    snapshots: Snapshots, *, other_finishes_first: bool
+) -> None:
+    @handler("t", once=True, coalesce=True)
+    def write_note(delivery: Delivery) -> None:
+        run(f"INSERT INTO notes VALUES ({delivery.payload:d})")
+
+    def lose_and_merge_in_the_other_order() -> None:
+        snapshots.flush()
+        relay()
+        assert payloads() == [1, 2]
+        other_calls.extend(plan())
+        if other_finishes_first:
+            executor.run(other_calls.pop())
+
+    other_calls: list[Any] = []
+    publish_in_overlapping_transactions(snapshots)
+
+    with before_statement("superseded", lambda: in_other_thread(lose_and_merge_in_the_other_order)):
+        for call in plan():
+            executor.run(call)
+    for call in other_calls:
+        executor.run(call)
+
+    assert run("SELECT n FROM notes") == [(2,)]
+
+
+@ALL_DATABASES
+def test_superseded_call_supersedes_no_other() -> None:
+    assert removals.supersede(INBOX, "b", ["a"])
+
+    assert not removals.supersede(INBOX, "a", ["b", "c"])
+    assert removals.supersede(INBOX, "c", ["a", "b"])
+
+    superseded = InboxRecord.objects.filter(message_id__in="abc")
+    assert dict(superseded.values_list("message_id", "ending")) == dict.fromkeys("ab", "superseded")
+
+
+@ALL_SERVERS
+@pytest.mark.parametrize(("survivor_id", "replaced_id"), [("a", "b"), ("b", "c"), ("c", "b")])
+def test_open_merge_locks_its_survivor(survivor_id: str, replaced_id: str) -> None:
+    def merge() -> bool:
+        return removals.supersede(INBOX, survivor_id, [replaced_id])
+
+    with transaction.atomic():
+        assert removals.supersede(INBOX, "b", ["a"])
+
+        with pytest.raises(removals.Locked):
+            in_other_thread(merge)
+
+
+def test_messages_stay_in_redis_until_the_inbox_has_recorded_them() -> None:
+    record(once=True, coalesce=True)
+    publish_range(3)
+
+    with mock.patch.object(removals, "_insert_missing", side_effect=ValueError):
+        [call] = plan()
+
+    assert (call.deliveries[0].payload, payloads()) == (0, [0, 1, 2])
+
+
+def test_merge_is_postponed_while_another_call_holds_the_sqlite_lock() -> None:
+    handled = record(once=True, coalesce=True)
+    publish_range(3)
+
+    with sqlite_locked():
+        run("PRAGMA busy_timeout = 3600000")
+        assert plan() == []
+    get_transport().recover("worker", 0, is_dead=True)  # `plan` settles nothing.
+    run_until_empty()
+
+    assert (handled, run("PRAGMA busy_timeout")) == ([2], [(3600000,)])
