@@ -28,10 +28,10 @@ def test_problems_are_shown_before_backlog_bars(
         if tag == "rect" and "class" in attrs
     ]
     assert segments[:4] == [
-        ("term-due", "0.00%", "33.33%"),
-        ("term-leased", "33.33%", "33.33%"),
-        ("term-held", "66.67%", "33.33%"),
-        ("term-parked", "0.00%", "33.33%"),
+        ("state-due", "0.00%", "33.33%"),
+        ("state-leased", "33.33%", "33.33%"),
+        ("state-held", "66.67%", "33.33%"),
+        ("state-parked", "0.00%", "33.33%"),
     ]
 
 
