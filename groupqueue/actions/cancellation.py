@@ -27,6 +27,9 @@ def cancel(context: ActionContext, message_id: str, group: str = "") -> ActionRe
         result = make_result("ok", _("Cancelled message %(id)s."), id=message_id)
     elif status is CancelStatus.ASKED:
         result = make_result("ok", _("Asked the running task %(id)s to stop."), id=message_id)
+    elif status is CancelStatus.TOO_LATE:
+        text = _("Removed task %(id)s, but too late: it has committed its writes, or is doing so.")
+        result = make_result("ok", text, id=message_id)
     else:
         text = _("Message %(id)s is not scheduled or waiting, or wasn't found.")
         result = make_result("not scheduled", text, id=message_id)

@@ -51,6 +51,8 @@ class Handler(TopicPublisher, Generic[R_co]):
     list of them if `batch` is set.
     """
 
+    _find_once_database: Callable[[Any], str | None] | None = None
+    """For tasks, returns a payload's `once` database, "" without one, or None if unknown."""
     _describe_task: Callable[[str], TaskDescription | None] | None = None
     """For tasks, returns the parameters and options of the task with a dotted path."""
 

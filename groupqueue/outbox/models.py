@@ -64,7 +64,10 @@ class InboxRecord(_Model):
     """When the message was last known to be in Redis, in epoch milliseconds."""
     # These have no default, so that older workers can insert rows without them.
     ending = models.CharField(max_length=16, null=True)  # noqa: DJ001
-    """Why the message has ended without its writes: "declined", "cancelled" or "superseded"."""
+    """Why the message has ended without its writes: "declined", "cancelled" or "superseded".
+
+    Other values belong to the *roles* of inbox/removals.py, which aren't records of messages.
+    """
     error = models.BinaryField(null=True)
     """The encoded error of a call that was declined or cancelled."""
 

@@ -10,6 +10,8 @@ There, that request therefore goes to Redis first, and is saved in the database 
 
 A task is *merged* if it has superseded other calls through `coalesce`. Cancelling that task would
 cancel their work too, so only an operator may do it.
+
+For a `once` task on a durable queue, the inbox has the last word; see inbox_cancellation.py.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ from groupqueue.queues.unsent_messages import try_to_send
 
 
 class CancelStatus(StrEnum):
-    """The outcome of a cancellation. All values but `ASKED` are replies of `cancel_message.lua`."""
+    """The outcome of a cancellation. Most values are replies of `cancel_message.lua`."""
 
     CANCELLED = "ok"
     ALREADY_CANCELLED = "removed"
@@ -47,6 +49,8 @@ class CancelStatus(StrEnum):
     """A worker has claimed the message. It wasn't asked to stop, which only a task can be."""
     MERGED = "merged"
     """The task may have superseded other calls, which depend on its run."""
+    TOO_LATE = "too late"
+    """A `once` task was removed from Redis, but one of its calls has committed, or is doing so."""
     GONE = "gone"
 
     @property
@@ -115,7 +119,10 @@ def cancel_message(
     needs_write_lock = asks_first and conf.get_config(queue.name).durable
     if needs_write_lock and (status := _ask_to_stop(queue, request)):
         return status
-    return _cancel(queue, target._replace(request=request))
+    target = target._replace(request=request)
+    if conf.get_config(queue.name).durable and _targets_task(request) and not is_purge:
+        return _cancel_durable_task(queue, target)
+    return _cancel(queue, target)
 
 
 def _find_target(queue: Queue, message_id: str, group: str, *, is_task: bool) -> _Target | None:
@@ -137,6 +144,25 @@ def _find_target(queue: Queue, message_id: str, group: str, *, is_task: bool) ->
     if is_task and not _may_project_cancel(queue.name, request):
         return None
     return _Target(request, row, is_unsent=unsent is not None)
+
+
+def _cancel_durable_task(queue: Queue, target: _Target) -> CancelStatus:
+    """Like `_cancel`, but only report a `once` task as cancelled if its inbox has recorded that."""
+    from groupqueue.queues import inbox_cancellation  # noqa: PLC0415 - needs the outbox app
+
+    request = target.request
+    inboxes = inbox_cancellation.find_inboxes(queue.name, request)
+    may_coalesce = request.may_be_merged or not request.body
+    # The inbox learns of a merge before Redis does, and remembers it after a failover.
+    if request.keeps_merged and may_coalesce:
+        is_withdrawn = inbox_cancellation.withdraw(inboxes, request.id)
+        if not is_withdrawn:
+            return CancelStatus.MERGED
+    # Redis goes first, because a running task or a dead letter must get no record.
+    status = _cancel(queue, target)
+    if status.is_cancelled and not inbox_cancellation.record(inboxes, request.id):
+        return CancelStatus.TOO_LATE
+    return status
 
 
 def _cancel(queue: Queue, target: _Target) -> CancelStatus:
@@ -191,7 +217,7 @@ def _targets_task(request: Cancellation) -> bool:
 
 def _may_project_cancel(queue: str, request: Cancellation) -> bool:
     """Return whether the message is a task that hasn't taken effect. Others need an operator."""
-    return _targets_task(request) and not _is_recorded(queue, request.id)
+    return _targets_task(request) and not _is_recorded(queue, request)
 
 
 def _find_row(queue: str, message_id: str) -> _Row | None:
@@ -211,14 +237,23 @@ def _find_row(queue: str, message_id: str) -> _Row | None:
     return None
 
 
-def _is_recorded(queue: str, message_id: str) -> bool:
-    """Return whether the inbox has ended a `once` task. After a crash, its message still waits."""
+def _is_recorded(queue: str, request: Cancellation) -> bool:
+    """Return whether the inbox has ended or merged a `once` task, whose message may still wait.
+
+    On a durable queue, a cancellation doesn't count, so that it can be repeated after a failover.
+    """
+    is_durable = conf.get_config(queue).durable
     for using in get_outbox_databases(queue):
-        from groupqueue.outbox.inbox.queries import has_record  # noqa: PLC0415 - imports models
+        from groupqueue.outbox.inbox import queries, removals  # noqa: PLC0415 - imports models
 
         with translate_errors(using):
-            if has_record(using, queue, message_id):
-                return True
+            if is_durable:
+                inbox = removals.Inbox(using, queue, request.group)
+                is_recorded = not removals.is_cancellable(inbox, request.id)
+            else:
+                is_recorded = queries.has_record(using, queue, request.id)
+        if is_recorded:
+            return True
     return False
 
 
@@ -259,16 +294,20 @@ def _build_stored_request(
     read = partial(calls.tasks.result, message_id=message_id)
     record = queue.run(queue.shards.run_for_message(message_id, read, is_found=bool))
     retention_ms = None
+    body = b""
     if record:
         group = record.group
-        retention_ms = _get_retention_ms(queue.name, message_id, record.body)
+        body = record.body
+        retention_ms = _get_retention_ms(queue.name, message_id, body)
     elif assume_task:  # A task that stores no result has no record.
         retention_ms = 0
     elif group:
         retention_ms = _read_retention_ms(queue, message_id, group)
-    coalesces = record is not None and _coalesces(queue.name, message_id, record.body)
+    coalesces = record is not None and _coalesces(queue.name, message_id, body)
     dedup_ms = round(conf.get_config(queue.name).dedup_window * 1000)
-    return Cancellation(group, message_id, retention_ms, may_be_merged=coalesces, dedup_ms=dedup_ms)
+    return Cancellation(
+        group, message_id, retention_ms, body=body, may_be_merged=coalesces, dedup_ms=dedup_ms
+    )
 
 
 def _read_retention_ms(queue: Queue, message_id: str, group: str) -> int | None:

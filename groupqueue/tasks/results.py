@@ -52,7 +52,8 @@ def cancel(result: TaskResult[..., Any] | str) -> bool:
     """Cancel a task. One that a worker has claimed is only asked to stop.
 
     A cancelled task has the status FAILED, and its last error is `TaskCancelled`. Rolling back the
-    caller's transaction doesn't undo this.
+    caller's transaction doesn't undo this. For a `once` task on a durable queue, the database
+    decides, so True means that the task's writes are never committed, whatever Redis loses.
 
     Args:
         result: The task's result, or the result's id.

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Any, NoReturn
 
+from groupqueue.conf import get_backend_alias
 from groupqueue.core.delivery import Delivery
 from groupqueue.exceptions import HandlerError, UnknownTask
 from groupqueue.handlers import Handler, handler
@@ -52,6 +53,15 @@ def _find_variant(path: str) -> Handler[Any] | None:
         return None
 
 
+def _find_once_database(payload: Any) -> str | None:
+    try:
+        alias = get_backend_alias(payload)
+        once = options.get_options(load_task(payload["task"]), alias).get("once")
+        return str(options.get_once_database(once, alias)) if once else ""
+    except Exception:  # A worker may have other code, and be able to run the task.
+        return None
+
+
 # The Tasks framework is optional, so other packages reach this one through these attributes.
 for _base in (run, arun):
     _base.check_arguments = check_stored_arguments
@@ -59,5 +69,6 @@ for _base in (run, arun):
 # These find the async tasks too, so only one of the handlers has them.
 run.find_variant = _find_variant
 run.find_once_databases = options.find_once_databases
+run._find_once_database = _find_once_database
 run.find_schedules = find_schedules
 run._describe_task = describe_task

@@ -1,11 +1,15 @@
-"""Record that a waiting `once` call of a durable queue is superseded, before Redis removes it.
+"""Decide in the inbox that a `once` call of a durable queue is superseded or cancelled.
 
 A loss can return calls in another order, and a stalled worker can act on the old order at any time.
 The database therefore decides each merge, by one rule: *a call is only superseded by a call that
 has no record at that moment*. Calls can't supersede each other in a cycle, because the last one to
 get a record would have needed a survivor without one.
 
-The unique index of the records enforces the rule, whatever the isolation level.
+Cancelling a survivor would discard the calls that it has superseded. A call therefore has a *role*,
+which is written once: either a merge makes it a survivor, or `cancel()` withdraws it from merging.
+The role is an extra record, whose id is derived from the call's.
+
+The unique index of the records enforces these rules, whatever the isolation level.
 """
 
 # ruff: noqa: S608 - only table names and placeholders are interpolated
@@ -32,6 +36,10 @@ from groupqueue.outbox.models import InboxRecord
 
 _RESERVED = "reserved"
 """The ending of a record that only serves as a lock, and is deleted before the commit."""
+_CANCELLED = "cancelled"
+# The endings of a role.
+_SURVIVOR = "survivor"
+_WITHDRAWN = "withdrawn"
 
 
 class Locked(Exception):
@@ -51,13 +59,14 @@ def supersede(
 ) -> bool:
     """Record that a call replaces others, and return whether it may.
 
-    It may not if it has a record itself, or if one of the others has run. `earlier_ids` have
-    already been replaced, so they are recorded too, but have no say.
+    It may not if it has a record or has been withdrawn, or if one of the others has ended.
+    `earlier_ids` have already been replaced, so they are recorded too, but have no say.
 
     Raises:
         Locked: If that can't be decided without waiting.
     """
-    wanted = dict.fromkeys(replaced_ids, SUPERSEDED) | {survivor_id: _RESERVED}
+    wanted = dict.fromkeys(replaced_ids, SUPERSEDED)
+    wanted |= {survivor_id: _RESERVED, _get_role_id(survivor_id): _SURVIVOR}
     endings = dict.fromkeys(earlier_ids, SUPERSEDED) | wanted
     using = inbox.using
     with autocommit(using), _limit_sqlite_wait(using), _transaction(inbox, endings):
@@ -69,6 +78,46 @@ def supersede(
         start = sql.delete_from(using, InboxRecord, "gq_inbox_message")
         sql.execute(using, f"{start} WHERE {condition}", values, settings={})
     return True
+
+
+def withdraw(inbox: Inbox, message_id: str) -> bool:
+    """Keep a call from superseding others, and return False if it already has.
+
+    Raises:
+        Locked: If that can't be decided without waiting.
+    """
+    return _insert_one(inbox, _get_role_id(message_id), _WITHDRAWN) == _WITHDRAWN
+
+
+def cancel(inbox: Inbox, message_id: str, error: bytes) -> bool:
+    """Keep a call from committing, and return False if it already has.
+
+    `error` is the result of `encode_error`, with which any later delivery ends.
+
+    Raises:
+        Locked: If that can't be decided without waiting.
+    """
+    return _insert_one(inbox, message_id, _CANCELLED, error) is not None
+
+
+def is_cancellable(inbox: Inbox, message_id: str) -> bool:
+    """Return whether a call has so far neither ended in another way nor superseded others."""
+    query, values = _select_endings(inbox, [message_id, _get_role_id(message_id)])
+    endings = {ending for _id, ending in sql.select(inbox.using, query, values)}
+    return endings <= {_CANCELLED, _WITHDRAWN}
+
+
+def _get_role_id(message_id: str) -> str:
+    return queries.get_digest(f"role of {message_id}".encode())
+
+
+def _insert_one(
+    inbox: Inbox, message_id: str, ending: str, error: bytes | None = None
+) -> str | None:
+    """Insert a record unless it exists, and return its ending, which is None for a commit."""
+    with autocommit(inbox.using), _transaction(inbox, [message_id]):
+        # If an existing record has just been pruned, it counts as a commit.
+        return _insert_missing(inbox, {message_id: ending}, error).get(message_id)
 
 
 @contextlib.contextmanager
@@ -109,7 +158,9 @@ def _limit_sqlite_wait(using: str) -> Iterator[None]:
         session.execute(f"PRAGMA busy_timeout = {usual_ms}")
 
 
-def _insert_missing(inbox: Inbox, endings: Mapping[str, str]) -> dict[str, str | None]:
+def _insert_missing(
+    inbox: Inbox, endings: Mapping[str, str], error: bytes | None = None
+) -> dict[str, str | None]:
     """Insert the records that don't exist yet, and return the endings of all of them, by id."""
     fields = {
         "queue_key": queries.get_queue_key(inbox.queue),
@@ -118,7 +169,7 @@ def _insert_missing(inbox: Inbox, endings: Mapping[str, str]) -> dict[str, str |
     }
     # Inserting in order of id keeps two of these transactions from deadlocking.
     records = [
-        InboxRecord(message_id=message_id, ending=ending, **fields)
+        InboxRecord(message_id=message_id, ending=ending, error=error, **fields)
         for message_id, ending in sorted(endings.items())
     ]
     manager = InboxRecord.objects.using(inbox.using)
