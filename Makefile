@@ -34,7 +34,7 @@ TEMPLATES := $(shell find groupqueue demo -name '*.html' 2>/dev/null)
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo demo-admin test test-both test-all test-long test-browser test-windows model mutants fuzz soak commits deploys full-redis web-servers cluster matrix matrix-corners prereleases lint format constraints reference screenshots docs performance bench bench-workloads scale bench-peers bench-postgresql guard fleet fairness build clean
+.PHONY: help install demo demo-admin test test-both test-all test-long test-browser test-windows model mutants fuzz simulate soak commits deploys full-redis web-servers cluster matrix matrix-corners prereleases lint format constraints reference screenshots docs performance bench bench-workloads scale bench-peers bench-postgresql guard fleet fairness build clean
 .NOTPARALLEL:
 
 help: ## List the available targets
@@ -94,6 +94,14 @@ model: $(TEST) ## Run the model-based tests (EXAMPLES=5000)
 mutants: $(TEST) ## Run mutation tests and list the surviving mutants (COUNT=100 WITHIN=groupqueue/tasks TESTS=tests/tasks)
 	@$(RUN) -m proof.mutate --count $(COUNT) --seed $(SEED) $(if $(WITHIN),--within $(WITHIN)) \
 		--tests='-m "not slow" $(TESTS)' --tests='-m "slow and not long" $(TESTS)'
+
+# An option with a variable's value, but only if the command line has set that variable.
+given = $(if $(filter command line,$(origin $(1))),$(2) $($(1)))
+
+simulate: $(TEST) ## Simulate the durable protocol under faults (SEED=7 COUNT=100 SECONDS=600 SMALL_WORLD=all PLAN=file TRACE=1)
+	@$(RUN) -m proof.simulation $(call given,SEED,--seed) $(call given,COUNT,--count) \
+		$(call given,SECONDS,--seconds) $(call given,SMALL_WORLD,--small) \
+		$(call given,PLAN,--plan) $(if $(TRACE),--trace)
 
 soak: $(TEST) ## Run the fault-injection soak test (SECONDS=3600 SEED=7 SERVER=redis KEEP=1)
 	@$(RUN) -m proof.soak --seconds $(SECONDS) --seed $(SEED) --server $(SERVER) $(if $(KEEP),--keep)

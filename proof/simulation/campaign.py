@@ -1,0 +1,106 @@
+"""Run many plans, keep the evidence of their failures, and report the totals."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import textwrap
+import time
+from collections import Counter
+from pathlib import Path
+
+from proof.simulation.exemptions import EXEMPTIONS
+from proof.simulation.shrinking import shrink
+from proof.simulation.simulator import Outcome, Simulator
+from proof.simulation.steps import Plan
+
+MAX_SHRUNK_PER_KIND = 3
+PRINTED_TRACE_LINES = 400
+PRINTED_TRACE_WIDTH = 160
+
+
+class Campaign:
+    """The runs of one command."""
+
+    def __init__(
+        self, simulator: Simulator, evidence: Path, *, shrinks: bool, with_digest: bool
+    ) -> None:
+        self.simulator = simulator
+        self.failures: list[str] = []
+        self._evidence = evidence
+        self._shrinks = shrinks
+        self._digests: dict[str, str] | None = {} if with_digest else None
+        self._started_at = time.monotonic()
+        self._runs = 0
+        self._virtual_seconds = 0.0
+        self._counts = Counter[str]()
+        self._exemptions = Counter[str]()
+        self._kinds = Counter[str]()
+
+    @property
+    def seconds(self) -> float:
+        """The real time since the campaign began."""
+        return time.monotonic() - self._started_at
+
+    def run(self, label: str, plan: Plan, *, is_saved: bool = False) -> Outcome:
+        """Run a plan, and report it if it fails. A saved plan must also reach all its points."""
+        outcome = self.simulator.run(plan, is_traced=self._digests is not None)
+        self._runs += 1
+        self._virtual_seconds += outcome.seconds
+        self._counts += outcome.counts
+        self._exemptions.update(outcome.verdict.exemptions)
+        if self._digests is not None:
+            self._digests[label] = hashlib.sha256("\n".join(outcome.trace).encode()).hexdigest()
+
+        problems = [str(violation) for violation in outcome.verdict.violations]
+        if is_saved:
+            problems += [f"outdated plan: {text}" for text in outcome.missed]
+        if problems:
+            self.failures.append(label)
+            for problem in problems:
+                print(f"FAILED {label}: {problem}", flush=True)
+            self._keep_evidence(label, plan if is_saved else self._reduce(outcome))
+        return outcome
+
+    def print_report(self) -> None:
+        """Print the totals."""
+        print("Events: " + ", ".join(f"{n:,} {name}" for name, n in sorted(self._counts.items())))
+        print("Runs in which an exemption applied:")
+        for exemption in EXEMPTIONS:
+            print(f"{self._exemptions[exemption.name]:8,}  {exemption.name}")
+        for label, digest in sorted((self._digests or {}).items()):
+            print(f"Digest of {label}: {digest[:16]}")
+        print(
+            f"{self._runs:,} runs in {self.seconds:.0f} s ({self._runs / self.seconds:.1f} per"
+            f" second) simulated {self._virtual_seconds / 3600:.1f} hours."
+            f" {len(self.failures):,} failed."
+        )
+
+    def _reduce(self, outcome: Outcome) -> Plan:
+        kind = outcome.verdict.violations[0].kind
+        self._kinds[kind] += 1
+        if not self._shrinks or self._kinds[kind] > MAX_SHRUNK_PER_KIND:
+            return outcome.played
+        shrunk = shrink(outcome.played, lambda plan: kind in self.simulator.run(plan).verdict.kinds)
+        return self.simulator.run(shrunk).played
+
+    def _keep_evidence(self, label: str, plan: Plan) -> None:
+        outcome = self.simulator.run(plan, is_traced=True)
+        comments = "\n".join([label, *map(str, outcome.verdict.violations)])
+        self._evidence.mkdir(parents=True, exist_ok=True)
+        path = self._evidence / f"{re.sub(r'[^a-z0-9]+', '-', label.lower()).strip('-')}.plan"
+        path.write_text(f"{textwrap.indent(comments, '# ')}\n{plan}")
+        trace_path = path.with_suffix(".trace")
+        trace_path.write_text("".join(f"{line}\n" for line in outcome.trace))
+        if self._shrinks:
+            print(textwrap.indent(str(plan), "    "), end="")
+            if len(self.failures) == 1:
+                print_trace(outcome.trace, limit=PRINTED_TRACE_LINES)
+        print(f"The trace is in {trace_path}. To replay: make simulate PLAN={path}", flush=True)
+
+
+def print_trace(lines: list[str], *, limit: int | None = None) -> None:
+    """Print a trace from the plan's first step on."""
+    first = next((index for index, line in enumerate(lines) if " --- " in line), 0)
+    for line in lines[first:][:limit]:
+        print(line[:PRINTED_TRACE_WIDTH])

@@ -1,0 +1,116 @@
+"""Simulate the durable protocol under faults. Without options, run what CI runs."""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import math
+import signal
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+
+from proof.simulation.campaign import Campaign, print_trace
+from proof.simulation.random_plans import PROFILES, generate_plan
+from proof.simulation.saved_plans import find_plan, list_saved_plans, read_plan
+from proof.simulation.servers import find_missing_requirements
+from proof.simulation.simulator import Simulator, start_simulator
+from proof.simulation.small_worlds import list_plans, list_worlds
+from proof.simulation.steps import InvalidPlan, Plan
+
+FIXED_SEEDS = range(360)
+FIXED_SMALL_PLANS = 120
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Return 0 if all runs have passed, 1 if any has failed, or 2 if nothing could run."""
+    parser = _create_parser()
+    options = parser.parse_args(arguments)
+    is_default = not (options.plan or options.saved or options.small or _selects_seeds(options))
+    paths = [find_plan(name) for name in options.plan]
+    if options.saved or is_default:
+        paths += list_saved_plans()
+    try:
+        saved = {path.stem: read_plan(path) for path in paths}
+    except InvalidPlan as error:
+        parser.error(str(error))
+    if missing := find_missing_requirements():
+        parser.error(f"the simulator requires {', '.join(missing)}")
+
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    with start_simulator() as simulator:
+        campaign = Campaign(
+            simulator, options.evidence, shrinks=not options.no_shrink, with_digest=options.digest
+        )
+        runs = itertools.chain(saved.items(), _generate(simulator, options, is_default=is_default))
+        try:
+            for label, plan in runs:
+                if options.trace:
+                    print(plan)
+                    print_trace(simulator.run(plan, is_traced=True).trace)
+                campaign.run(label, plan, is_saved=label in saved)
+                has_failed_enough = len(campaign.failures) >= options.max_failures
+                if has_failed_enough or campaign.seconds > (options.seconds or math.inf):
+                    break
+        except KeyboardInterrupt:
+            print("Interrupted.", file=sys.stderr)
+            campaign.print_report()
+            return 130
+        campaign.print_report()
+    return 1 if campaign.failures else 0
+
+
+def _create_parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(prog="python -m proof.simulation", description=__doc__)
+    add = parser.add_argument
+    add("--plan", action="append", default=[], help="run a saved plan, by its name or path")
+    add("--saved", action="store_true", help="run all saved plans")
+    add(
+        "--small",
+        nargs="?",
+        const="all",
+        choices=["all", *list_worlds()],
+        help="search small worlds instead; --seed and --count then select a part of the search",
+    )
+    add("--seed", type=int, help="run random plans from this seed on (default: 0)")
+    add("--count", type=int, help="the number of seeds (default: 1, or unlimited with --seconds)")
+    add("--seconds", type=float, help="start no more runs after this time")
+    add("--profile", choices=PROFILES, default="", help="only generate this kind of world")
+    add("--max-failures", type=int, default=10, help="stop after this many (default: 10)")
+    add("--no-shrink", action="store_true", help="only save a failure's plan and trace")
+    add("--trace", action="store_true", help="print each run's plan and trace")
+    add("--digest", action="store_true", help="print a hash of each run's trace")
+    add(
+        "--evidence",
+        type=Path,
+        default=Path("build", "simulation"),
+        help="the folder for the plans and traces of failures (default: %(default)s)",
+    )
+    return parser
+
+
+def _selects_seeds(options: argparse.Namespace) -> bool:
+    return any(value is not None for value in (options.seed, options.count, options.seconds))
+
+
+def _list_seeds(options: argparse.Namespace) -> Iterable[int]:
+    if not _selects_seeds(options):
+        return ()
+    first = options.seed or 0
+    if options.count is None and options.seconds:
+        return itertools.count(first)
+    return range(first, first + (1 if options.count is None else options.count))
+
+
+def _generate(
+    simulator: Simulator, options: argparse.Namespace, *, is_default: bool
+) -> Iterator[tuple[str, Plan]]:
+    """Yield the label and the plan of each run of the searches."""
+    if options.small:
+        names = list_worlds() if options.small == "all" else [options.small]
+        yield from list_plans(simulator, names)[options.seed :][: options.count]
+        return
+    for seed in FIXED_SEEDS if is_default else _list_seeds(options):
+        yield f"seed {seed} {options.profile}".strip(), generate_plan(seed, options.profile)
+    if is_default:
+        yield from list_plans(simulator, list_worlds())[:FIXED_SMALL_PLANS]

@@ -1,0 +1,234 @@
+"""Play a plan's steps. Then end the faults, and repair and drain the queue as an operator would."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from functools import partial
+
+from django.conf import settings  # noqa: TID251 - the simulated project's own settings
+
+from groupqueue import get_queue
+from groupqueue.exceptions import GroupQueueError
+from proof.simulation import observers, steps
+from proof.simulation.history import NEVER, Control
+from proof.simulation.operators import Operator, reshard
+from proof.simulation.scheduler import Process
+from proof.simulation.steps import ALL_SHARDS, WHOLE_QUEUE, Plan, Step, format_step
+from proof.simulation.tasks import handle_request
+from proof.simulation.workers import Worker
+from proof.simulation.world import ArmedTrap, World
+
+STARTUP_SECONDS = 1.4
+"""The time before the first step, in which the first worker's relay polls once."""
+STAGGER_SECONDS = 0.3
+"""Workers start at different times, so that the first one becomes the relay."""
+RESTART_SECONDS = 0.5
+POLL_SECONDS = 0.55
+MAX_DRAIN_SECONDS = 100.0
+MAX_CONTROL_SECONDS = 40.0
+TRANSIENT_ROLES = ("sender", "operator", "network")
+
+
+class Director:
+    """The actor that causes everything else."""
+
+    def __init__(self, world: World, plan: Plan) -> None:
+        self.played: list[Step] = []
+        """The steps that had an effect. Each failover names the script that it went back to."""
+        self._world = world
+        self._scheduler = world.scheduler
+        self._plan = plan
+        self._workers: dict[int, Worker] = {}
+        self._web_processes: dict[int, Process] = {}
+        self._restarts = 0
+        self._traps: list[ArmedTrap] = []
+        world.on_kill = self._replace_process
+
+    def run(self) -> None:
+        world = self._world
+        for index in range(world.setup.workers):
+            self._start_worker(f"w{index}", index, index * STAGGER_SECONDS)
+        self._scheduler.sleep(STARTUP_SECONDS)
+        for world.step, step in enumerate(self._plan.steps):
+            world.note(f"--- {format_step(step)}")
+            self._play(step)
+        world.step = len(self._plan.steps)
+        self._end_faults()
+        self._watch_controls()
+        self._drain()
+
+    def _play(self, step: Step) -> None:
+        world = self._world
+        scheduler = self._scheduler
+        self.played.append(step)
+        match step:
+            case steps.Enqueue():
+                self._start_request(step.process, "sender", partial(handle_request, step))
+            case steps.Operate():
+                self._start_request(step.process, "operator", lambda: Operator(world, step).run())
+            case steps.Wait():
+                scheduler.sleep(step.seconds)
+            case steps.Trap():
+                world.traps[step.name] = ArmedTrap(step)
+                self._traps.append(world.traps[step.name])
+            case steps.Reach():
+                trap = world.traps.get(step.name)
+                if not (
+                    trap and scheduler.wait(trap.waiters, lambda: trap.is_reached, step.seconds)
+                ):
+                    world.missed.append(f"`{format_step(step)}` timed out")
+            case steps.Stall():
+                world.hold(step.name, lambda actor: actor.role == step.role)
+            case steps.Release():
+                world.release(step.name)
+            case _:
+                world.counts[type(step).__name__.lower()] += 1
+                began_at = scheduler.now
+                self._inject(step)
+                world.record_disturbance(since=began_at)
+
+    def _inject(self, step: steps.Fault) -> None:
+        world = self._world
+        match step:
+            case steps.Flush():
+                for number, shard in enumerate(world.shards):
+                    if step.shard in (ALL_SHARDS, number):
+                        shard.flush()
+            case steps.Rollback() | steps.Split():
+                if named := world.shards[step.shard].fail_over(step):
+                    self.played[-1] = named
+                    world.note(f"the replica lacks the last {named.count} calls of {named.site}")
+                else:
+                    world.missed.append(f"`{format_step(step)}` found too few calls")
+            case steps.Heal():
+                for shard in world.shards:
+                    shard.heal(keep_replica=step.survivor == "new")
+            case steps.Kill():
+                world.kill(self._workers[step.worker % len(self._workers)].process)
+            case steps.Crash():
+                if world.database.crash():
+                    world.note("the crash has undone commits")
+                    world.counts["crash with undone commits"] += 1
+            case steps.Jump():
+                self._scheduler.now += step.seconds
+
+    def _start_worker(self, name: str, index: int, delay_seconds: float) -> None:
+        process = Process(name, index)
+        self._workers[index] = Worker(self._world, process, delay_seconds=delay_seconds)
+
+    def _start_request(self, index: int, role: str, function: Callable[[], None]) -> None:
+        process = self._web_processes.get(index)
+        if process is None or process.is_dead:
+            process = self._web_processes[index] = Process(f"web{index}", index)
+        self._scheduler.spawn(process, role, function)
+
+    def _replace_process(self, process: Process) -> None:
+        worker = self._workers.get(process.index)
+        if worker and worker.process is process:
+            self._restarts += 1
+            self._start_worker(f"w{process.index}.{self._restarts}", process.index, RESTART_SECONDS)
+
+    def _end_faults(self) -> None:
+        world = self._world
+        self._scheduler.sleep(0)  # Let the last step's request begin.
+        world.note("--- the faults end")
+        world.missed += [
+            f"`{format_step(trap.step)}` wasn't reached"
+            for trap in self._traps
+            if not trap.is_reached
+        ]
+        for name in [*world.traps, *self._scheduler.hold_names]:
+            world.release(name)
+        for shard in world.shards:
+            shard.heal(keep_replica=True)
+        world.record_disturbance()
+        for actor in list(self._scheduler.actors):
+            if actor.role in TRANSIENT_ROLES and not actor.process.is_dead:
+                self._scheduler.wait(actor.joiners, lambda actor=actor: actor.dead, None)  # type: ignore[misc]
+        if any(action.kind == "reshard" for action in world.history.actions):
+            self._finish_resharding()
+
+    def _finish_resharding(self) -> None:
+        """Deploy the last count and run `reshard` again, since a fault may have interrupted it."""
+        world = self._world
+        began_at = self._scheduler.now
+        world.note(f"--- deploy SHARDS={world.shard_count}")
+        settings.GROUPQUEUE["default"].update(SHARDS=world.shard_count)  # type: ignore[call-overload]
+        for worker in list(self._workers.values()):
+            world.kill(worker.process)
+        while self._scheduler.now < began_at + MAX_DRAIN_SECONDS:
+            try:
+                reshard(world.shard_count, allow_previous=False)
+            except GroupQueueError as error:
+                world.note(f"reshard raised {error!r}")
+                self._scheduler.sleep(2)
+            else:
+                break
+        world.record_disturbance(since=began_at)
+
+    def _watch_controls(self) -> None:
+        """Record when Redis agrees with each saved control."""
+        history = self._world.history
+        current = [control for control in history.controls if control.replaced_at == NEVER]
+        if not current:
+            return
+        self._scheduler.sleep(4)  # A relay may be about to undo what is correct now.
+        deadline = self._scheduler.now + MAX_CONTROL_SECONDS
+        unsettled = [control for control in current if control.saved_at < NEVER]
+        self._world.counts["saved controls"] += len(unsettled)
+        while unsettled and self._scheduler.now < deadline:
+            for control in filter(self._is_in_redis, unsettled):
+                control.settled_at = self._scheduler.tick()
+            unsettled = [control for control in unsettled if control.settled_at == NEVER]
+            if unsettled:
+                self._scheduler.sleep(2)
+        for control in current:
+            control.is_final = control.saved_at < deadline - MAX_CONTROL_SECONDS
+            control.replaced_at = self._scheduler.tick()
+
+    def _is_in_redis(self, control: Control) -> bool:
+        shards = observers.list_active_shards(self._world)
+        paused = [observers.has_pause(shard, shard.primary, control) for shard in shards]
+        if not control.is_pause:
+            return not any(paused)
+        return all(paused) if control.subject == WHOLE_QUEUE else any(paused)
+
+    def _drain(self) -> None:
+        world = self._world
+        world.note("--- the operator repairs the queue")
+        world.is_repaired = True
+        world.history.repaired_at = self._scheduler.tick()
+        deadline = self._scheduler.now + MAX_DRAIN_SECONDS
+        while True:
+            with contextlib.suppress(GroupQueueError):
+                self._unblock()
+            self._scheduler.sleep(POLL_SECONDS)
+            leftovers = self._find_leftovers()
+            if not leftovers or self._scheduler.now > deadline:
+                world.history.leftovers = leftovers
+                return
+
+    def _unblock(self) -> None:
+        queue = get_queue()
+        for shard in observers.list_active_shards(self._world):
+            if shard.primary.read("HEXISTS", f"{shard.prefix}:meta", "stopped"):
+                queue.start()
+            for group in filter(None, shard.primary.read("HKEYS", f"{shard.prefix}:paused")):
+                queue.resume(group.decode())
+            if shard.primary.read("XLEN", f"{shard.prefix}:dead"):
+                queue.redrive()
+
+    def _find_leftovers(self) -> list[str]:
+        world = self._world
+        rows = world.find_messages(" ".join(world.database.list_message_ids()))
+        if rows:
+            return [f"the row of {message.name}" for message in rows]
+        leftovers = [f"a lease of {w.process.name}" for w in self._workers.values() if w.is_busy]
+        for shard in observers.list_active_shards(world):
+            for pattern in ("q:*", "scheduled"):
+                keys = shard.primary.read("KEYS", f"{shard.prefix}:{pattern}")
+                leftovers += sorted(f"the key {key.decode()}" for key in keys)
+            if shard.primary.read("XLEN", f"{shard.prefix}:dead"):
+                leftovers.append("a dead letter")
+        return leftovers

@@ -1,0 +1,159 @@
+"""What has happened in a run. All times are virtual seconds, and no two events share a time."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+NEVER = math.inf
+
+
+@dataclass
+class Run:
+    """One call of a task's function."""
+
+    claimed_at: float
+    started_at: float
+    committed_at: float = NEVER
+    """When its write was committed, so that the task took effect."""
+
+
+class Send(NamedTuple):
+    """A call that has passed a message's row to Redis."""
+
+    read_at: float
+    """When the sender had last seen the row."""
+    at: float
+    is_restore: bool = False
+
+
+@dataclass
+class Message:
+    """One enqueued task."""
+
+    name: str
+    group: str
+    task: str
+    enqueued_at: float
+    transaction: float = 0.0
+    """When its transaction began, which identifies that transaction."""
+    behaviour: str = "ok"
+    id: str = ""
+    due_at: float = 0.0
+    """The `run_after` of a delayed task."""
+    committed_at: float = NEVER
+    declined_at: float = NEVER
+    deleted_at: float = NEVER
+    """When its row was first seen to be gone. Only recorded for a task without `once`."""
+    runs: list[Run] = field(default_factory=list)
+    sends: list[Send] = field(default_factory=list)
+
+    @property
+    def is_once(self) -> bool:
+        return self.task in ("once", "merge_once")
+
+    @property
+    def is_coalescing(self) -> bool:
+        return self.task in ("merge", "merge_once")
+
+    @property
+    def effects(self) -> list[Run]:
+        """The runs that have committed, in the order of their commits."""
+        committed = [run for run in self.runs if run.committed_at < NEVER]
+        return sorted(committed, key=lambda run: run.committed_at)
+
+    def precedes(self, other: Message) -> bool:
+        """Return whether the queue must deliver this message before another."""
+        if self.group != other.group or self.due_at or other.due_at:
+            return False
+        if self.transaction == other.transaction:
+            return self.enqueued_at < other.enqueued_at
+        return self.committed_at < other.enqueued_at
+
+
+@dataclass
+class Action:
+    """An operator's action on messages, including its repetitions after errors."""
+
+    kind: str
+    began_at: float
+    targets: list[str] = field(default_factory=list)
+    """The names of the messages that the action is sure to have changed, if it succeeded."""
+    group: str = ""
+    """For an action that may affect any message of a group."""
+    last_call_at: float = 0.0
+    """When its last call ran in Redis, which can be after it has failed."""
+    returned_at: float = NEVER
+    """When it reported success."""
+    is_refused: bool = False
+    """Whether its only attempt reported that it had changed nothing."""
+    is_atomic: bool = False
+    """Whether it was called inside a transaction."""
+    due_at: float = 0.0
+    """The new time of a rescheduled message."""
+
+
+@dataclass
+class Control:
+    """A pause of a group, a stop of the queue, or the removal of either."""
+
+    subject: str
+    is_pause: bool
+    began_at: float
+    returned_at: float = NEVER
+    saved_at: float = NEVER
+    """When the database's mirror first showed it."""
+    replaced_at: float = NEVER
+    """When the next action on its subject began, or the plan ended."""
+    restored_at: list[float] = field(default_factory=list)
+    """The times at which a call has put the pause back into Redis."""
+    is_final: bool = False
+    """Whether it was saved, and still in force when the plan ended."""
+    settled_at: float = NEVER
+    """When Redis was first seen to agree with it, after the last fault."""
+
+    @property
+    def reason(self) -> str:
+        """A text that identifies the pause in the mirror."""
+        return f"since {self.began_at:.5f}."
+
+
+class Loss(NamedTuple):
+    """A shard's return to an earlier state."""
+
+    at: float
+    back_to: float | None = None
+    """The time of that state, or None if the shard was emptied."""
+    until: float = 0.0
+    """For a split brain, when it ended. Until then, each primary missed the other's writes."""
+
+    @property
+    def ended_at(self) -> float:
+        return max(self.at, self.until)
+
+
+class Disturbance(NamedTuple):
+    """A period in which a fault may have kept a relay from working."""
+
+    began_at: float
+    ended_at: float
+
+
+@dataclass
+class History:
+    """The input of the checker."""
+
+    messages: dict[str, Message] = field(default_factory=dict)
+    actions: list[Action] = field(default_factory=list)
+    controls: list[Control] = field(default_factory=list)
+    losses: list[Loss] = field(default_factory=list)
+    disturbances: list[Disturbance] = field(default_factory=list)
+    loss_detected_at: list[float] = field(default_factory=list)
+    """The times at which a worker has reported a loss."""
+    repaired_at: float = NEVER
+    """When the operator began to resume all groups and to redrive all dead letters."""
+    leftovers: list[str] = field(default_factory=list)
+    """What remained in the database or in Redis, although the queue had time to drain."""
+    errors: list[str] = field(default_factory=list)
+    """The tracebacks of exceptions that no fault explains."""

@@ -1,0 +1,187 @@
+"""Perform operators' actions through the public API, and record what they reported."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+
+from django.db import Error, transaction
+
+from groupqueue import DeadLetterFilter, get_queue
+from groupqueue.core.operations.resharding import Resharding
+from groupqueue.exceptions import GroupQueueError
+from groupqueue.tasks import cancel
+from groupqueue.transport.connections import get_transport
+from groupqueue.transport.flows import perform_flow
+from proof.simulation import observers
+from proof.simulation.history import NEVER, Action, Control, Message
+from proof.simulation.scheduler import get_actor
+from proof.simulation.seams.clock import to_datetime
+from proof.simulation.steps import WHOLE_QUEUE, Operate
+from proof.simulation.world import World
+
+MAX_ATTEMPTS = 3
+RETRY_SECONDS = 0.5
+
+
+class Operator:
+    """Performs one action. After an error it repeats the action, as the manual says."""
+
+    def __init__(self, world: World, step: Operate) -> None:
+        self._world = world
+        self._step = step
+        self._queue = get_queue()
+
+    def run(self) -> None:
+        with contextlib.suppress(GroupQueueError, Error):
+            getattr(self, f"_{self._step.action}")()
+
+    def _cancel(self) -> None:
+        if message := self._get_message():
+            self._act(lambda: cancel(message.id), targets=[message])
+
+    def _unschedule(self) -> None:
+        if message := self._get_message():
+            self._act(lambda: self._queue.cancel(message.id), targets=[message])
+
+    def _reschedule(self) -> None:
+        if message := self._get_message():
+            due_at = self._world.scheduler.now + self._step.value
+            eta = to_datetime(due_at)
+            self._act(
+                lambda: self._queue.reschedule(message.id, eta=eta),
+                targets=[message],
+                due_at=due_at,
+            )
+
+    def _purge(self) -> None:
+        group = self._step.subject
+        targets = [
+            message
+            for message in self._world.history.messages.values()
+            if message.group == group and message.committed_at < NEVER and not message.due_at
+        ]
+        self._act(lambda: self._queue.purge(group) >= 0, targets=targets, group=group)
+
+    def _skip(self) -> None:
+        group = self._step.subject
+        for head in self._queue.peek(group, limit=1).messages:
+            targets = self._world.find_messages(head.id)
+            self._act(lambda id=head.id: self._queue.skip(group, id) == "ok", targets=targets)  # type: ignore[misc]
+
+    def _redrive(self) -> None:
+        self._act(lambda: self._queue.redrive() > 0, targets=[])
+
+    def _drop(self) -> None:
+        for letter in self._queue.dead_letters().letters[:1]:
+            [message] = self._world.find_messages(letter.message.id)
+            selection = DeadLetterFilter(entries=(letter.entry,))
+            self._act(lambda only=selection: self._queue.drop(only) > 0, targets=[message])  # type: ignore[misc]
+
+    def _retry(self) -> None:
+        self._queue.retry(self._step.subject)
+
+    def _pause(self) -> None:
+        subject = self._step.subject
+        previous = self._get_control()
+        if previous and previous.is_pause and previous.saved_at < NEVER:
+            return
+        control = self._add_control(is_pause=True)
+        if subject == WHOLE_QUEUE:
+            has_changed = self._queue.stop(control.reason)
+        else:
+            has_changed = self._queue.pause(subject, control.reason)
+        self._finish_control(control, is_observable=has_changed)
+
+    def _resume(self) -> None:
+        subject = self._step.subject
+        previous = self._get_control()
+        control = self._add_control(is_pause=False)
+        has_changed = self._queue.start() if subject == WHOLE_QUEUE else self._queue.resume(subject)
+        # The removal is saved when the pause leaves the mirror, so the pause has to be there now.
+        saved = observers.read_mirror(self._world).get(subject, "")
+        is_mirrored = previous is not None and previous.is_pause and previous.reason in saved
+        self._finish_control(control, is_observable=has_changed and is_mirrored)
+
+    def _reshard(self) -> None:
+        self._world.shard_count = self._step.value
+        self._act(lambda: reshard(self._step.value, allow_previous=True), targets=[])
+
+    def _act(
+        self,
+        attempt: Callable[[], bool],
+        *,
+        targets: list[Message],
+        group: str = "",
+        due_at: float = 0.0,
+    ) -> None:
+        """Perform and record an action. `attempt` returns whether it has succeeded."""
+        world = self._world
+        scheduler = world.scheduler
+        names = [message.name for message in targets]
+        is_atomic = self._step.transaction == "commit"
+        action = Action(self._step.action, scheduler.tick(), names, group, due_at=due_at)
+        action.is_atomic = is_atomic
+        world.history.actions.append(action)
+
+        def record_call() -> None:
+            action.last_call_at = scheduler.now
+
+        get_actor().on_redis_call = record_call
+        for number in range(MAX_ATTEMPTS):
+            try:
+                with transaction.atomic() if is_atomic else contextlib.nullcontext():
+                    has_succeeded = attempt()
+            except (GroupQueueError, Error) as error:
+                world.note(f"{action.kind} raised {error!r}")
+                world.database.disconnect(lambda actor: actor is get_actor())
+                transaction.get_connection().close()
+                scheduler.sleep(RETRY_SECONDS)
+                continue
+            world.note(f"{action.kind} returned {has_succeeded}")
+            world.counts[f"{action.kind} succeeded"] += has_succeeded
+            if has_succeeded:
+                action.returned_at = scheduler.tick()
+            action.is_refused = not has_succeeded and number == 0
+            return
+
+    def _get_message(self) -> Message | None:
+        message = self._world.history.messages.get(self._step.subject)
+        if message is None or message.committed_at == NEVER:
+            self._world.missed.append(f"{self._step.subject} wasn't committed in time")
+            return None
+        return message
+
+    def _get_control(self) -> Control | None:
+        controls = reversed(self._world.history.controls)
+        return next(
+            (control for control in controls if control.subject == self._step.subject), None
+        )
+
+    def _add_control(self, *, is_pause: bool) -> Control:
+        now = self._world.scheduler.tick()
+        if previous := self._get_control():
+            previous.replaced_at = now
+        control = Control(self._step.subject, is_pause, now)
+        self._world.history.controls.append(control)
+        get_actor().on_redis_call = lambda: self._record_control_call(control)
+        return control
+
+    def _record_control_call(self, control: Control) -> None:
+        """A call that arrives after a newer action makes that action's outcome unknown."""
+        latest = self._get_control()
+        if latest is not None and latest is not control:
+            latest.replaced_at = self._world.scheduler.now
+
+    def _finish_control(self, control: Control, *, is_observable: bool) -> None:
+        self._world.note(f"{self._step.action} returned")
+        if is_observable:
+            control.returned_at = self._world.scheduler.tick()
+
+
+def reshard(count: int, *, allow_previous: bool) -> bool:
+    """Do what `group_queues reshard --leftovers=discard` does."""
+    resharding = Resharding(get_queue().shards, count, report=World.current.note)
+    flow = resharding.flow(allow_previous=allow_previous, leftovers="discard")
+    perform_flow(flow, get_transport().perform)
+    return True

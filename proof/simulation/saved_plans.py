@@ -1,0 +1,28 @@
+"""The plans that serve as regression tests."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from proof.simulation.steps import InvalidPlan, Plan, parse_plan
+
+FOLDER = Path(__file__).with_name("plans")
+
+
+def list_saved_plans() -> list[Path]:
+    """Return the files of all saved plans."""
+    return sorted(FOLDER.glob("*.plan"))
+
+
+def find_plan(name: str) -> Path:
+    """Return the file of a saved plan's name, or else take the name for a path."""
+    saved = FOLDER / f"{name}.plan"
+    return saved if saved.is_file() else Path(name)
+
+
+def read_plan(path: Path) -> Plan:
+    """Read a plan's file, or raise InvalidPlan."""
+    try:
+        return parse_plan(path.read_text())
+    except (OSError, InvalidPlan) as error:
+        raise InvalidPlan(f"cannot read the plan {path}: {error}") from None
