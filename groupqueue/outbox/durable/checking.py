@@ -218,7 +218,7 @@ class Checker:
         if not rows.list_unchecked(self._checkpoint.number, self._checkpoint.cursor, 1):
             return
         # The key up to which no more rows can be committed, or 0 if the database can't tell.
-        final_key = checkpoints.get_final_key(rows.using)
+        final_key = checkpoints.get_final_key(rows)
         if final_key:
             yield from self._check_rows_up_to(final_key, can_cover=True)
         else:  # A row with a lower key may yet appear, and mustn't count as checked.

@@ -120,16 +120,24 @@ def get_last_key(using: str, model: type[Model] = KeptMessage) -> int:
     return rows[0][0] if rows else 0
 
 
-def get_final_key(using: str) -> int:
+def get_final_key(rows: KeptRows) -> int:
     """Return a key up to which no more kept rows can appear, or 0 if that is unknown.
 
     Rows don't become visible in order of key. But a transaction locks the table before it draws a
     key, so the lower keys are final once the transactions that hold that lock have ended.
+
+    Rows are kept without a flush, so a crash can undo them, and the sequence then hands out their
+    keys again. The statement that reads the key therefore also writes. Its commit flushes the log,
+    including the sequence's progress up to that key.
     """
+    using = rows.using
     if connections[using].vendor != "postgresql":
         return 0  # The other databases update a row's `checked` column far more cheaply.
-    query = f"SELECT ({select_last_key(using, KeptMessage)}), {_ARE_KEYS_ORDERED}, {_WRITERS}"
-    [(last_key, are_keys_ordered, writers)] = sql.select(using, query)
+    query = (
+        f"WITH flushed AS (UPDATE {_TABLE} SET number = number WHERE queue_key = %s)"
+        f" SELECT ({select_last_key(using, KeptMessage)}), {_ARE_KEYS_ORDERED}, {_WRITERS}"
+    )
+    [(last_key, are_keys_ordered, writers)] = sql.select(using, query, [rows.queue_key])
     have_writers_ended = _wait_for_writers(using, set(writers))
     if last_key and are_keys_ordered and have_writers_ended:
         return int(last_key)

@@ -1,0 +1,112 @@
+"""Tests that a kept row isn't mistaken for an earlier row that had the same primary key."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import pytest
+from django.db import connection
+
+from benchmarks.workloads.servers import running_database
+from groupqueue import publish
+from groupqueue.outbox import queries
+from groupqueue.outbox.durable.rows import KeptRows
+from groupqueue.outbox.models import KeptMessage
+from groupqueue.testing import run_until_empty
+from support.databases import PostgreSQL, find_program
+from tests.durable.conftest import ALL_DATABASES, Snapshots, new_relay, payloads, record, relay
+from tests.durable.sql_helpers import run
+from tests.platforms import requires_linux
+from tests.worker.databases import as_default, migrate_outbox
+
+pytestmark = pytest.mark.usefixtures("kept_at_once")
+
+
+@pytest.fixture
+def server() -> Iterator[PostgreSQL]:
+    """Use a server of the test's own, which doesn't write its log in the background."""
+    options = {"wal_writer_delay": "10s", "bgwriter_delay": "10s", "autovacuum": "off"}
+    with running_database(**options) as server:
+        database: Any = SimpleNamespace(settings=server.settings)
+        with as_default(database):
+            queries._database_names.clear()
+            migrate_outbox()
+            yield server
+
+
+@contextlib.contextmanager
+def after_listing_unchecked_rows(interrupt: Any) -> Iterator[None]:
+    """Call a function once, when the relay has listed a page of rows and has yet to check them."""
+    list_unchecked = KeptRows.list_unchecked
+    interrupts = [interrupt]
+
+    def list_and_interrupt(rows: KeptRows, number: int, after: Any, *limit: int) -> Any:
+        listed = list_unchecked(rows, number, after, *limit)
+        if listed and not limit and interrupts:
+            interrupts.pop()()
+        return listed
+
+    with mock.patch.object(KeptRows, "list_unchecked", list_and_interrupt):
+        yield
+    assert not interrupts
+
+
+def assert_next_message_survives_a_failover(snapshots: Snapshots) -> None:
+    replica = snapshots.save()
+    publish("t", "lost", group="other")
+    snapshots.restore(replica)
+
+    relay()
+
+    assert payloads("other") == ["lost"]
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not find_program("initdb"), reason="requires the PostgreSQL server")
+@requires_linux("finding PostgreSQL's processes in /proc")
+def test_key_of_a_row_that_a_crash_undoes_does_not_count_as_checked(
+    server: PostgreSQL, snapshots: Snapshots
+) -> None:
+    def crash() -> None:
+        server.crash()
+        connection.close()
+        server.start()
+        # If the row is pending again, it finishes before anyone keeps it.
+        with mock.patch("groupqueue.testing.simulated_commits.flush_outbox", return_value=0):
+            run_until_empty()
+
+    record()
+    relay()
+    publish("t", "undone", group="group")
+    with after_listing_unchecked_rows(crash):
+        table = new_relay()
+        table.poll(leader_only=False)
+        while table.is_busy:
+            table.poll(leader_only=False)
+
+    assert_next_message_survives_a_failover(snapshots)
+
+
+@ALL_DATABASES
+def test_key_of_a_checked_row_can_be_reused(snapshots: Snapshots) -> None:
+    record()
+    publish("t", "finished", group="group")
+    relay()
+    key = KeptMessage.objects.get().pk
+    run_until_empty()
+    relay()
+    table = KeptMessage._meta.db_table
+    resets = {
+        "postgresql": f"TRUNCATE {table} RESTART IDENTITY",
+        "mysql": f"TRUNCATE {table}",
+        "sqlite": f"DELETE FROM sqlite_sequence WHERE name = '{table}'",
+    }
+    run(resets[connection.vendor])
+
+    assert_next_message_survives_a_failover(snapshots)
+
+    assert KeptMessage.objects.get().pk == key
