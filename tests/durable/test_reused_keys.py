@@ -12,8 +12,9 @@ import pytest
 from django.db import connection
 
 from benchmarks.workloads.servers import running_database
-from groupqueue import publish
+from groupqueue import get_queue, publish
 from groupqueue.outbox import queries
+from groupqueue.outbox.durable.restoring import Restorer
 from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.models import KeptMessage
 from groupqueue.testing import run_until_empty
@@ -110,3 +111,23 @@ def test_key_of_a_checked_row_can_be_reused(snapshots: Snapshots) -> None:
     assert_next_message_survives_a_failover(snapshots)
 
     assert KeptMessage.objects.get().pk == key
+
+
+@ALL_DATABASES
+def test_restore_does_not_send_another_row_that_has_a_listed_key(snapshots: Snapshots) -> None:
+    def list_and_reuse_key(*arguments: Any) -> Any:
+        listed = list_groups(*arguments)
+        if KeptMessage.objects.filter(message_id=undone_id).delete()[0]:
+            KeptMessage.objects.filter(message_id=second_id).update(id=listed[0].key)
+        return listed
+
+    undone_id = publish("t", "undone", group="group")
+    _, second_id = (publish("t", name, group="other") for name in ("first", "second"))
+    snapshots.flush()
+    list_groups = KeptRows.list_groups
+
+    with mock.patch.object(KeptRows, "list_groups", list_and_reuse_key):
+        Restorer(KeptRows("default", "default")).restore_now(["group"], get_queue().perform)
+
+    relay()
+    assert payloads("other") == ["first", "second"]

@@ -92,6 +92,7 @@ class Listed(NamedTuple):
     key: int
     size: int
     position: int
+    message_id: str
 
 
 class GroupFailure(NamedTuple):
@@ -129,7 +130,6 @@ class Unchecked(NamedTuple):
 class _FullRow(NamedTuple):
     """The columns that restoring a message needs. The field names are used in the query."""
 
-    id: int
     envelope: bytes | memoryview
     joins: int
     """The time at which the message joins its group or the dead letters, in microseconds."""
@@ -242,14 +242,14 @@ class KeptRows:
         condition, keys = sql.is_in(self.using, "group_key", group_keys)
         rest = f"{condition} AND queue_key = %s ORDER BY group_key LIMIT {limit:d}"
         rows = self._select(
-            "joins, id, size, place", "gq_kept_joins", rest, [*keys, self.queue_key]
+            "joins, id, size, place, message_id", "gq_kept_joins", rest, [*keys, self.queue_key]
         )
         return [Listed(*row) for row in rows]
 
     def list_group(self, group: str, after: Listed | None, limit: int) -> list[Listed]:
         """Return a group's next rows, in the order in which to restore them."""
         cursor = _GroupCursor(after.joins, after.key) if after else None
-        rows = self._select_group_page(group, "size, place", cursor, limit)
+        rows = self._select_group_page(group, "size, place, message_id", cursor, limit)
         return [Listed(*row) for row in rows]
 
     def read(
@@ -274,7 +274,7 @@ class KeptRows:
             # A group's failure doesn't affect a message that joined it, or was redriven, later.
             if failure and max(kept.joins, kept.changed_us) <= failure.time_us:
                 failed_head = failure.head_id
-            found[kept.id] = KeptEnvelope(
+            found[envelope.id] = KeptEnvelope(
                 envelope,
                 position=kept.place,
                 committed_ms=kept.committed_ms,
@@ -282,7 +282,8 @@ class KeptRows:
                 dead=bytes(kept.dead or b""),
                 failed_head=failed_head,
             )
-        return [found[row.key] for row in listed if row.key in found]
+        # If a crash of the database has undone a listed row, its key may now be another message's.
+        return [found[row.message_id] for row in listed if row.message_id in found]
 
     # Finding messages -----------------------------------------------------------------------
 
