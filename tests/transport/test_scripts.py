@@ -706,7 +706,7 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         calls.durable.changes(
             "prefix", "db", [calls.durable.Change(b"F1"), calls.durable.Change(b"F2")], ["a"]
         ),
-        {"database": "db", "count": 2, "first": b"F1", "last": b"F2", "deferred": "a", "keep": 0},
+        {"database": "db", "count": 2, "headers": b"F1F2", "deferred": "a", "keep": 0},
         [],
     ),
     "scan_stored": (

@@ -239,26 +239,21 @@ def changes(
     prefix: str, database: str, applied: Sequence[Change] = (), deferred: Iterable[str] = ()
 ) -> ScriptCall[ChangePage]:
     """Remove the `applied` page of a journal, except for the `deferred` ids, and read the next."""
-    first = applied[0].header if applied else b""
-    last = applied[-1].header if applied else b""
+    headers = b"".join(change.header for change in applied)
     keep_entries = 0
-    arguments = (database, len(applied), first, last, " ".join(deferred), keep_entries)
+    arguments = (database, len(applied), headers, " ".join(deferred), keep_entries)
     return ScriptCall(
         "changes", prefix, arguments, _decode_changes, repeatable=True, fail_fast=True
     )
 
 
 def peek_changes(
-    prefix: str, database: str, previous: ChangePage | None = None
+    prefix: str, database: str, previous: Sequence[Change] = ()
 ) -> ScriptCall[ChangePage]:
-    """Read the page of a journal that follows `previous`, or the first if that is out of date."""
-    read_count = 0
-    last = b""
-    if previous:
-        read_count = previous.start + len(previous.entries)
-        last = previous.entries[-1].header
-    keep_entries = 1  # Nothing is removed, so the arguments `first` and `deferred` are empty.
-    arguments = (database, read_count, "", last, "", keep_entries)
+    """Read the page after a journal's `previous` entries, or the first if those are out of date."""
+    headers = previous[0].header + previous[-1].header if previous else b""
+    keep_entries = 1  # Nothing is removed, so the argument `deferred` is empty.
+    arguments = (database, len(previous), headers, "", keep_entries)
     return ScriptCall(
         "changes", prefix, arguments, _decode_changes, repeatable=True, fail_fast=True
     )

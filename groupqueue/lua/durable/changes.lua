@@ -3,14 +3,14 @@
 -- KEYS[1] prefix    routing key of the shard
 -- ARGV[1] database  string   database name
 -- ARGV[2] count     integer  number of entries that were applied, 0..500
--- ARGV[3] first     string   the header (kind, time and id) of the first of these entries
--- ARGV[4] last      string   the header of the last of these entries
--- ARGV[5] deferred  string   space-separated ids whose entries return to the end of the journal
--- ARGV[6] keep      0 | 1    1 removes nothing, and `count` is then the number of entries that have been read
+-- ARGV[3] headers   string   the header (kind, time and id) of each of these entries, joined together
+-- ARGV[4] deferred  string   space-separated ids whose entries return to the end of the journal
+-- ARGV[5] keep      0 | 1    1 removes nothing. `count` is then the number of entries that have been read, and `headers`
+--                            only has those of the first and the last
 -- Reply {length of the journal, {entry, …}, 1 if a sweep is needed or else 0, index of the first entry}
 --   See append_changes in durable/_kept.lua for the entries. A page has at most 500 entries or about 4 MB.
--- Invariants: nothing is removed if another client has removed the page first. An id is only forgotten here after
--- its row has been deleted.
+-- Invariants: nothing is removed unless the journal starts with exactly the applied entries. An id is only forgotten
+-- here after its row has been deleted.
 -- The journal tells the relay which rows to delete or update. An entry is "<kind><time in µs><id><detail>". Some
 -- removals, such as a purge, aren't journalled, and the relay finds those by scanning the shard, which is a "sweep".
 --@include open_shard
@@ -25,10 +25,9 @@ local MAX_BYTES = 4194304
 
 local database = ARGV[1]
 local count = tonumber(ARGV[2])
-local first = ARGV[3]
-local last = ARGV[4]
-local deferred = ARGV[5]
-local keep = ARGV[6] == "1"
+local headers = ARGV[3]
+local deferred = ARGV[4]
+local keep = ARGV[5] == "1"
 local shard = open_shard(KEYS[1], { "meta", "kept:" .. database })
 local journal = shard.prefix .. ":changes:" .. database
 read("ZCARD", shard.prefix .. ":relayed:" .. database) -- Check the key's type.
@@ -36,6 +35,15 @@ read("ZCARD", shard.prefix .. ":relayed:" .. database) -- Check the key's type.
 local function get_header(index)
   local entry = read("LINDEX", journal, format_int(index)) or ""
   return string.sub(entry, 1, CHANGE_HEADER_LENGTH)
+end
+
+-- Deferred entries come around again with their headers, so a page's ends don't identify the entries in between.
+local function starts_with_applied_page()
+  local found = {}
+  for index, entry in ipairs(read("LRANGE", journal, "0", format_int(count - 1))) do
+    found[index] = string.sub(entry, 1, CHANGE_HEADER_LENGTH)
+  end
+  return table.concat(found) == headers
 end
 
 -- Remove the applied entries, move the deferred entries to the end, and forget the ids of the finished messages.
@@ -74,8 +82,9 @@ end
 local start = 0
 if count > 0 then
   if keep then
-    if get_header(count - 1) == last then start = count end
-  elseif get_header(0) == first and get_header(count - 1) == last then
+    -- Deferring keeps the entries' cyclic order, so only entries that are newer than the first read can be skipped.
+    if get_header(0) .. get_header(count - 1) == headers then start = count end
+  elseif starts_with_applied_page() then
     remove_applied_page()
   end
 end
