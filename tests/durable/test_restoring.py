@@ -506,7 +506,7 @@ def test_superseded_message_is_recorded_by_a_later_delivery(snapshots, later_cou
     with mock.patch("groupqueue.worker.execution.inbox.read_inbox", side_effect=ValueError):
         run_until_empty(raise_errors=False)
     assert payloads() == [-1]
-    InboxRecord.objects.get().delete()  # Older workers only record it when the survivor runs.
+    InboxRecord.objects.all().delete()  # Older workers only record it when the survivor runs.
     publish_range(later_count)
     run_until_empty(advance_parked=True)
     relay()
