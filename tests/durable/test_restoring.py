@@ -24,7 +24,7 @@ from groupqueue.outbox.durable.checking import Checker
 from groupqueue.outbox.durable.restoring import Restorer
 from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.inbox.pruning import InboxPruner
-from groupqueue.outbox.models import HandledMessages, InboxRecord, KeptMessage
+from groupqueue.outbox.models import HandledMessages, InboxRecord, KeptMessage, OutgoingMessage
 from groupqueue.outbox.relay import Relay, TableRelay
 from groupqueue.outbox.senders.backlog import BacklogSender
 from groupqueue.queues import get_queue
@@ -443,6 +443,36 @@ def test_once_takes_effect_once_and_its_records_outlive_the_rows(snapshots) -> N
     relay()
 
     assert (handled, count_rows()) == ([0, 1, 2], (0, 0))
+
+
+def test_pruning_without_durable_sees_a_row_that_is_kept_meanwhile(configure, snapshots) -> None:
+    def keep_first(*arguments: Any) -> set[str]:
+        if pending_row:  # A process with DURABLE keeps the row.
+            OutgoingMessage.objects.all().delete()
+            kept_row.save()
+            pending_row.clear()
+        return existing_ids(*arguments)
+
+    handled = record(once=True)
+    publish_range(1)
+    pending_row = list(OutgoingMessage.objects.all())
+    relay()
+    kept_row = KeptMessage.objects.get()
+    run_until_empty()
+    snapshots.flush()
+    pending_row[0].save()
+    configure(DURABLE=False)
+    InboxRecord.objects.update(seen_ms=0)
+    HandledMessages.objects.all().delete()
+    existing_ids = queries.existing_ids
+
+    with mock.patch.object(queries, "existing_ids", keep_first):
+        get_queue().run(InboxPruner("default", "default").full_pass())
+
+    configure()
+    assert relay() == 1
+    run_until_empty()
+    assert handled == [0]
 
 
 @pytest.mark.usefixtures("no_cleanup")

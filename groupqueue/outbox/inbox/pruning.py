@@ -143,11 +143,11 @@ class InboxPruner:
         queue = self._config.name
         found: set[str] = set()
         for using in get_outbox_databases(queue):
-            has_kept = has_kept_rows(queue, using)
             for chunk in calls.common.chunked(message_ids, ROWS_PER_QUERY):
-                # Read the pending rows first, so that a row that is kept meanwhile isn't missed.
+                # Read the pending rows first, so that a row that is kept meanwhile isn't missed. It
+                # may be the queue's first kept row, if only other processes have DURABLE.
                 found |= queries.existing_ids(using, chunk)
-                if has_kept:
+                if has_kept_rows(queue, using):
                     found |= KeptRows(queue, using).find_groups(chunk).keys()
                 yield 0.0  # Let the relay do other work.
         return found
