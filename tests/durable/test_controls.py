@@ -645,3 +645,22 @@ def test_paused_topic_is_restored_before_the_messages(snapshots, restorer) -> No
     relay()
     run_until_empty()
     assert handled == [0, 1]
+
+
+def test_second_loss_that_returns_to_a_restore_keeps_a_newer_pause(snapshots) -> None:
+    queue = get_queue()
+    publish_range(1)
+    queue.pause("group", "first")
+    relay()
+    snapshots.flush()
+    publish_range(1)  # This restores the group with its pause, but not the mirror token.
+    queue.resume("group")
+    during_restore = snapshots.save()
+    relay()
+    queue.pause("group", "second")
+    relay()
+
+    snapshots.restore(during_restore)
+    relay()
+
+    assert paused_groups() == {"group": "second"}

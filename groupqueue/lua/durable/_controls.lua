@@ -76,8 +76,8 @@ end
 -- by "<length> <name><length> <value>" for each. The caller must first type-check `prio`, `paused`, `rates`, `meta`
 -- and the ready sets.
 -- Invariants: a control that an operator has set since the loss isn't replaced, and one that was removed after it
--- was mirrored isn't restored. Each control is restored once per loss, so an operator can remove it afterwards, even
--- while others are still missing.
+-- was mirrored isn't restored. Each control is restored once per loss and mirror token, so an operator can remove it
+-- afterwards, even while others are still missing.
 --@include has_controls
 --@include get_mirror_token_suffix
 --@include read
@@ -153,14 +153,24 @@ local function omit_resumed_topics(shard, lines, since_ms)
   return table.concat(remaining)
 end
 
+-- Add a control to the hash `restored`, and return whether it has yet to be restored under this token. A second loss
+-- can bring back the hash of an earlier one, which says nothing about what has been mirrored since.
+local function add_restored(restored, name, mirror_token)
+  local restored_token = redis.call("HGET", restored, name)
+  local is_from_older_release = restored_token == "" -- Those store no token.
+  if restored_token and (is_from_older_release or restored_token >= mirror_token) then return false end
+  redis.call("HSET", restored, name, mirror_token)
+  return true
+end
+
 -- The shard has lost data, so any control may be missing. The hash `restored` has those that are already back.
-local function restore_after_loss(shard, mirrored, mirrored_ms, restored)
+local function restore_after_loss(shard, mirrored, mirror_token, mirrored_ms, restored)
   -- A snapshot may have brought back an outdated rate limit. Replace it, unless an operator has changed the shard's
   -- rate limits since they were mirrored.
   local rates_changed_ms = tonumber(redis.call("HGET", shard.prefix .. ":meta", "rated") or "") or 0
   local keeps_current_rates = rates_changed_ms > mirrored_ms
   for _, control in ipairs(mirrored) do
-    local is_first_restore = redis.call("HSETNX", restored, control.name, "") == 1
+    local is_first_restore = add_restored(restored, control.name, mirror_token)
     local is_removed = false
     if control.kind == CONTROL_TOPIC_PAUSE then
       control.value = omit_resumed_topics(shard, control.value, mirrored_ms)
@@ -198,6 +208,6 @@ local function apply_controls(shard, text)
     local is_new_shard = mirror_token == ""
     restore_after_resharding(shard, mirrored, is_new_shard)
   else
-    restore_after_loss(shard, mirrored, tonumber(mirrored_ms), restored)
+    restore_after_loss(shard, mirrored, mirror_token, tonumber(mirrored_ms), restored)
   end
 end
