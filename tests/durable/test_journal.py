@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 import redis
 
 from groupqueue import get_queue
 from groupqueue.core import calls
 from groupqueue.core.calls.durable import Change
-from groupqueue.outbox.durable import journal
+from groupqueue.outbox.durable import journal, state
 from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.transport.flows import perform_flow
+from tests.durable.conftest import ALL_DATABASES
 
 
 def build_change(number: int) -> Change:
@@ -57,3 +59,20 @@ def test_copy_misses_no_entry_that_moves_ahead_of_a_deferred_one(
 
     made: list[Any] = []
     assert perform_flow(flow, perform_after_the_relay) == entries
+
+
+@ALL_DATABASES
+@pytest.mark.parametrize("outdated_head_id", ["", "first"])
+def test_outdated_page_leaves_a_later_group_failure(outdated_head_id: str) -> None:
+    def apply(time_us: int, head_id: str) -> Any:
+        change = Change(b"G%016d%032d%s group" % (time_us, 0, head_id.encode()))
+        journal.apply_changes(KeptRows("default", "default"), [change])
+        return state.read("default", "default", [name]).get(name)
+
+    name = state.get_name(state.GROUP_FAILURE, "group")
+    assert apply(1, "first") == [1, "first"]
+    assert apply(3, "second") == [3, "second"]
+
+    assert apply(2, outdated_head_id) == [3, "second"]
+
+    assert apply(4, "") is None

@@ -15,8 +15,8 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from groupqueue.core.calls.common import chunked
 from groupqueue.core.calls.durable import Change
 from groupqueue.outbox import queries
-from groupqueue.outbox.durable import journal, state
-from groupqueue.outbox.durable.rows import GroupFailure, KeptRows
+from groupqueue.outbox.durable import journal
+from groupqueue.outbox.durable.rows import KeptRows
 
 _copies: weakref.WeakValueDictionary[tuple[BaseDatabaseWrapper, str], JournalCopy] = (
     weakref.WeakValueDictionary()
@@ -64,11 +64,7 @@ class JournalCopy:
 
     def _is_group_failure_outdated(self, change: Change) -> bool:
         rows = self._rows
-        head_id, group = journal.parse_group_failure(change)
-        name = state.get_name(state.GROUP_FAILURE, group)
-        stored = state.read(rows.using, rows.config.name, [name]).get(name)
-        if stored and GroupFailure(*stored).time_us > change.time_us:
-            return True
+        head_id, _group = journal.parse_group_failure(change)
         if not head_id:
             return False
         # A failure that has ended isn't stored. However, its head's dead letter is journalled after

@@ -129,11 +129,14 @@ def add(using: str, queue: str, values: Mapping[bytes, Any]) -> None:
 
 
 def replace(using: str, queue: str, name: bytes, old: Any, new: Any) -> bool:
-    """Change a value from `old`, which is None if it was missing. Return whether that worked."""
+    """Change a value from `old`, and return whether that worked. None means a missing name."""
     if old is None:
         add(using, queue, {name: new})
         return bool(read(using, queue, [name]).get(name) == new)
     condition, keys = _is_named(using, queue, [name])
+    if new is None:
+        query = f"{sql.delete_from(using, QueueState, _INDEX)} WHERE {condition} AND value = %s"
+        return sql.execute(using, query, [*keys, json.dumps(old)]) > 0
     table = sql.scan(using, QueueState, _INDEX)
     query = f"UPDATE {table} SET value = %s WHERE {condition} AND value = %s"
     return sql.execute(using, query, [json.dumps(new), *keys, json.dumps(old)]) > 0
