@@ -34,7 +34,7 @@ TEMPLATES := $(shell find groupqueue demo -name '*.html' 2>/dev/null)
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo demo-admin test test-both test-all test-long test-browser test-windows model mutants fuzz simulate soak commits deploys full-redis web-servers cluster matrix matrix-corners prereleases lint format constraints reference screenshots docs performance bench bench-workloads scale bench-peers bench-postgresql guard fleet fairness build clean
+.PHONY: help install demo demo-admin test test-both test-all test-long test-browser test-windows model mutants fuzz simulate soak commits deploys full-redis web-servers cluster matrix matrix-corners prereleases clients lint format constraints reference screenshots docs performance bench bench-workloads scale bench-peers bench-postgresql guard fleet fairness build clean
 .NOTPARALLEL:
 
 help: ## List the available targets
@@ -136,6 +136,9 @@ matrix-corners: $(NOX)/.made ## Run smoke tests on the oldest and newest support
 
 prereleases: $(NOX)/.made ## Test the private APIs in use with prereleases of Django and redis-py
 	$(NOX)/bin/nox --session prereleases
+
+clients: $(NOX)/.made ## Test that outages are recognized behind the newest HTTP clients and SDKs
+	$(NOX)/bin/nox --session clients
 
 lint: $(LINT) ## Check formatting, style, types, import layers and templates
 	$(RUN) -m ruff format --check .

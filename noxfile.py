@@ -1,8 +1,9 @@
 """The test matrix of Python, Django, server and driver versions.
 
 `make matrix` runs the `suite`, `servers` and `drivers` sessions. `make matrix-corners` runs the
-`corners` session, as CI does. `make prereleases` runs the session of that name. Arguments after
-`--` replace the test selection; pass "smoke" for the selection that `corners` uses.
+`corners` session, as CI does. `make prereleases` and `make clients` run the sessions of those
+names. Arguments after `--` replace the test selection; pass "smoke" for the selection that
+`corners` uses.
 
 GROUPQUEUE_TEST_SERVERS selects the Redis servers (see support/servers.py). Tests start their own
 database servers (see tests/worker/databases.py).
@@ -36,6 +37,26 @@ NEWEST_REDIS = HERE / ".venv.redis"
 NOT_FOR_SMOKE = {"pyuwsgi"}
 # A bound that is a prerelease allows prereleases of that package only.
 PRERELEASES = ("django>=5.2a1", "redis>=5.0a1")
+# The packages whose errors tests/clients provokes. They are unpinned, to notice a change in any.
+CLIENTS = (
+    "aiohttp",
+    "anthropic",
+    "azure-storage-blob",
+    "boto3",
+    "elasticsearch",
+    "google-cloud-storage",
+    "httpx",
+    "httpx2",
+    "openai",
+    "opensearch-py",
+    "pika",
+    "pymongo",
+    "requests",
+    "slack-sdk",
+    "stripe",
+    "urllib3",
+    "valkey",
+)
 
 # Use only one process per core, because each repeats the imports and test collection.
 XDIST_OPTIONS = (
@@ -206,6 +227,12 @@ def prereleases(session: nox.Session) -> None:
     """Test the private APIs in use with the newest Django and redis-py, including prereleases."""
     tests = ("-m", "long or not long", *find_private_api_tests())
     run(session, *tests, django=None, pins=PRERELEASES)
+
+
+@nox.session(python=OLDEST[0])
+def clients(session: nox.Session) -> None:
+    """Test that outages are recognized behind the newest versions of common clients."""
+    run(session, "-m", "long or not long", "tests/clients", django=None, pins=CLIENTS)
 
 
 def find_private_api_tests() -> list[str]:

@@ -80,7 +80,8 @@ class Servers:
             self._started.popitem()[1].stop()
 
 
-collect_ignore = [] if sys.platform == "win32" else ["windows"]
+# These run only if their path is given, as they need Windows or the packages of `make clients`.
+collect_ignore = ["clients"] if sys.platform == "win32" else ["clients", "windows"]
 
 _servers = pytest.StashKey[Servers]()
 # Run these slow suites first, so that the xdist workers finish at about the same time.

@@ -1,5 +1,6 @@
 # The checks that are too long for every change: the extended tests, coverage, every server and
-# transport, Python for Windows under wine, and prereleases of Django and redis-py.
+# transport, Python for Windows under wine, prereleases of Django and redis-py, and the newest
+# versions of common clients.
 name: Weekly
 
 on:
@@ -38,3 +39,17 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
       - run: make prereleases
+
+  clients:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    container:
+      image: python:3.11-bookworm
+      options: --init --shm-size=1g
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      - run: make clients

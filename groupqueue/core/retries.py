@@ -80,13 +80,19 @@ class RetryPolicy:
             float("inf") if self.outage_seconds is None else self.outage_seconds - elapsed_seconds
         )
 
-    def is_outage(self, error: BaseException, *, is_migrating: bool = False) -> bool:
+    def is_outage(
+        self,
+        error: BaseException,
+        *,
+        is_migrating: bool = False,
+        is_project_file: transient_errors.FileTest | None = None,
+    ) -> bool:
         """Return whether an error is transient.
 
         Transient errors are counted separately and have their own retry window.
         """
         return self.outage_seconds is not None and transient_errors.is_outage(
-            error, self.outage_errors, is_migrating=is_migrating
+            error, self.outage_errors, is_migrating=is_migrating, is_project_file=is_project_file
         )
 
     def is_exhausted(self, failures: int) -> bool:

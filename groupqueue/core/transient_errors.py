@@ -1,19 +1,34 @@
 """Recognize transient errors, such as timeouts and lost connections to other services.
 
-Third-party exceptions are matched by name so that their packages don't need to be imported.
+Most clients need no entry here: their exception leads to Python's own error for the socket, either
+as its cause or because the client *wrapped* that error. The names below are for the errors that
+lead nowhere, such as a connection that was closed cleanly, or an exception that a mock raises.
+Matching by name means that their packages don't need to be imported.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
+from collections.abc import Callable
+from traceback import walk_tb
 
 from groupqueue.core.database_errors import SCHEMA_ERRORS, ErrorKind, classify
-from groupqueue.core.exception_chains import get_cause, get_members
+from groupqueue.core.exception_chains import get_cause, get_context, get_members, get_traceback
 from groupqueue.exceptions import HandlerTimeout
 
-# The PEP 249 exceptions that database drivers and Django raise for a lost connection.
-_TRANSIENT_NAMES = frozenset({"OperationalError", "InterfaceError"})
+# These match in any package.
+_TRANSIENT_NAMES = frozenset(
+    {
+        # PEP 249, which database drivers and Django follow.
+        "InterfaceError",
+        "OperationalError",
+        # httpx, httpcore and their forks.
+        "PoolTimeout",
+        "ProxyError",
+        "RemoteProtocolError",
+    }
+)
 _TRANSIENT_PATHS = frozenset(
     {
         "aiohttp.client_exceptions.ClientConnectionError",
@@ -25,13 +40,12 @@ _TRANSIENT_PATHS = frozenset(
         "groupqueue.exceptions.ServerUnavailable",
         "http.client.IncompleteRead",
         "httpcore.NetworkError",
-        "httpcore.ProxyError",
-        "httpcore.RemoteProtocolError",
         "httpcore.TimeoutException",
         "httpx.NetworkError",
-        "httpx.ProxyError",
-        "httpx.RemoteProtocolError",
         "httpx.TimeoutException",
+        "pika.adapters.utils.connection_workflow.AMQPConnectorStackTimeout",
+        "pika.exceptions.AMQPConnectionError",
+        "pymongo.errors.ConnectionFailure",  # Another thread got the socket's error.
         "redis.exceptions.ClusterDownError",
         "redis.exceptions.ConnectionError",
         "redis.exceptions.ReadOnlyError",  # Raised by a demoted primary.
@@ -48,7 +62,6 @@ _TRANSIENT_PATHS = frozenset(
         "urllib3.exceptions.ConnectTimeoutError",
         "urllib3.exceptions.MaxRetryError",
         "urllib3.exceptions.ProtocolError",
-        "urllib3.exceptions.ProxyError",
         "urllib3.exceptions.SSLError",
         "urllib3.exceptions.TimeoutError",
         "valkey.exceptions.ClusterDownError",
@@ -62,6 +75,10 @@ _EXCLUDED_PATHS = frozenset({"urllib.error.HTTPError"})
 _UNREACHABLE_ERRNOS = frozenset(
     {errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETRESET, errno.ENETUNREACH}
 )
+# Where clients keep the status of an HTTP response, on an exception or on its `response`.
+_STATUS_ATTRIBUTES = ("status_code", "status", "http_status")
+
+FileTest = Callable[[str], bool]
 
 
 def is_outage(
@@ -69,11 +86,13 @@ def is_outage(
     extra_classes: tuple[type[BaseException], ...] = (),
     *,
     is_migrating: bool = False,
+    is_project_file: FileTest | None = None,
 ) -> bool:
     """Return whether an error, or its cause, is transient or an instance of `extra_classes`.
 
     An exception group is transient if all of its members are. A missing table, column or value
-    is transient if `is_migrating` is true.
+    is transient if `is_migrating` is true. Given `is_project_file`, which tells the project's code
+    from libraries, an error that a library has wrapped counts as the cause.
     """
     pending, groups, has_transient = [error], set(), False
     while pending:
@@ -86,6 +105,8 @@ def is_outage(
                 break
             chain.add(id(current))
             cause = get_cause(current)
+            if cause is None and is_project_file:
+                cause = _get_wrapped(current, is_project_file)
             if verdict is False or cause is None or id(cause) in chain:
                 return False
             current = cause
@@ -112,3 +133,39 @@ def _is_transient(
         if path in _TRANSIENT_PATHS or base.__name__ in _TRANSIENT_NAMES:
             return True
     return None
+
+
+def _get_wrapped(error: BaseException, is_project_file: FileTest) -> BaseException | None:
+    """Return the error that a library replaced with `error`, without using `raise … from`."""
+    frames = [frame for frame, _line in walk_tb(get_traceback(error))]
+    if not frames or is_project_file(frames[-1].f_code.co_filename):
+        return None
+    # A built-in exception, such as KeyError, is a bug in the library's own `except` block.
+    if type(error).__module__ == "builtins" or _has_response(error):
+        return None
+
+    # An exception's traceback starts at the frame that caught it.
+    context = get_context(error)
+    caught = None if context is None else get_traceback(context)
+    if caught is not None and caught.tb_frame in frames:
+        handling = frames[frames.index(caught.tb_frame) :]
+        if not any(is_project_file(frame.f_code.co_filename) for frame in handling):
+            return context
+
+    # Some libraries store the error, and raise their own after the `except` block. If the stored
+    # error is the context, it was the project that caught it and passed it on.
+    with contextlib.suppress(Exception):  # A class can override these attributes.
+        for value in (*error.args, *vars(error).values()):
+            if isinstance(value, BaseException) and value is not context:
+                return value
+    return None
+
+
+def _has_response(error: BaseException) -> bool:
+    """Return whether a server responded, as after a client's own retry of a lost connection."""
+    with contextlib.suppress(Exception):  # A property can raise anything.
+        for source in (error, getattr(error, "response", None)):
+            for name in _STATUS_ATTRIBUTES:
+                if getattr(source, name, None) in range(100, 600):
+                    return True
+    return False

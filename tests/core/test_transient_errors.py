@@ -49,6 +49,8 @@ def test_network_errors_are_transient() -> None:
         ServerUnavailable(),
         fake_error("requests.exceptions.ConnectionError", requests_error),
         fake_error("httpx.ConnectError", type(fake_error("httpx.NetworkError"))),
+        fake_error("httpx2.RemoteProtocolError"),
+        fake_error("pymongo.errors.ConnectionFailure"),
         fake_error("urllib3.exceptions.MaxRetryError"),
         fake_error("botocore.exceptions.HTTPClientError"),
         ExceptionGroup("tasks", [TimeoutError(), ConnectionResetError()]),

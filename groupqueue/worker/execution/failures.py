@@ -48,7 +48,7 @@ from groupqueue.exceptions import (
 )
 from groupqueue.worker import blame, known_tasks
 from groupqueue.worker.call import AttemptCount, AttemptOutcome, CallResult, HandlerCall
-from groupqueue.worker.execution.project_frames import find_project_frame
+from groupqueue.worker.execution.project_frames import find_project_frame, get_file_test
 from groupqueue.worker.logs import describe_event, get_log_fields
 
 log = logging.getLogger("groupqueue.worker")
@@ -323,7 +323,8 @@ def _decide(call: HandlerCall, lease: Lease, error: BaseException, seconds: floa
     policy = call.handler.policy_after(error, call.queue.policy)
     text = format_error(error)
     is_migrating = pending_migrations.may_fix(error, call.started_at)
-    is_outage = policy.is_outage(error, is_migrating=is_migrating)
+    is_project_file = get_file_test(call.handler)
+    is_outage = policy.is_outage(error, is_migrating=is_migrating, is_project_file=is_project_file)
     if is_migrating and is_outage:
         policy = _limit_backoff_for_migration(policy)
 

@@ -9,7 +9,8 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-from functools import lru_cache
+from collections.abc import Callable
+from functools import lru_cache, partial
 from pathlib import Path
 from traceback import walk_tb
 from types import FrameType
@@ -28,14 +29,19 @@ _RECORDED_PACKAGE = re.compile(r"^(\w+)(?:/[^,\n]*)?\.py,", re.MULTILINE)
 
 def find_project_frame(error: BaseException, handler: Handler[Any]) -> str:
     """Return the project's innermost frame, as a line of a traceback, or "" if there is none."""
-    package = _get_package(handler)
+    is_project_file = get_file_test(handler)
     # If a library's decorator wraps the handler's errors, only the cause has the project's frames.
     for related in walk(error, with_context=True):
         for frame, line in reversed(_list_frames(related)):
             code = frame.f_code
-            if _is_project_file(code.co_filename, package):
+            if is_project_file(code.co_filename):
                 return f'  File "{code.co_filename}", line {line}, in {code.co_name}'
     return ""
+
+
+def get_file_test(handler: Handler[Any]) -> Callable[[str], bool]:
+    """Return a function that tells whether a source file belongs to a handler's project."""
+    return partial(_is_project_file, handler_package=_get_package(handler))
 
 
 def _list_frames(error: BaseException) -> list[tuple[FrameType, int]]:

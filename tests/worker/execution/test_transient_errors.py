@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import time
+import types
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -47,6 +49,87 @@ def fail_until_exhausted(errors: Iterator[BaseException], **options: Any) -> tup
 def always(error: BaseException) -> Iterator[BaseException]:
     while True:
         yield error
+
+
+CLIENT = """
+class ClientError(Exception):
+    status_code = "N/A"
+
+class ServerError(Exception):
+    status_code = 500
+
+def connect():
+    raise ConnectionRefusedError
+
+def request(on_error):
+    try:
+        connect()
+    except OSError:
+        on_error()
+
+def fail(error_class=ClientError, *args):
+    raise error_class(*args)
+
+def hide():
+    raise ClientError from None
+
+def store():
+    try:
+        connect()
+    except OSError as cause:
+        error = ClientError()
+        error.inner = cause
+    raise error
+"""
+client = types.ModuleType("client")
+exec(compile(CLIENT, "/env/site-packages/client.py", "exec"), vars(client))
+
+
+def recover(fallback: Callable[[OSError], object]) -> None:
+    """Handle an outage in the project's own code."""
+    try:
+        client.connect()
+    except ConnectionError as error:
+        fallback(error)
+
+
+def raise_own_error(*_: object) -> None:
+    raise client.ClientError
+
+
+@pytest.mark.parametrize(
+    ("function", "outcome"),
+    [
+        pytest.param(partial(client.request, client.fail), "retry", id="wrapped"),
+        pytest.param(partial(client.request, client.hide), "retry", id="from None"),
+        pytest.param(client.store, "retry", id="stored"),
+        pytest.param(client.fail, "dead", id="no outage"),
+        pytest.param(
+            partial(client.request, partial(client.fail, client.ServerError)), "dead", id="HTTP 500"
+        ),
+        pytest.param(
+            partial(client.request, partial(client.fail, KeyError)), "dead", id="library's bug"
+        ),
+        pytest.param(partial(client.request, lambda: client.fail()), "dead", id="callback"),  # noqa: PLW0108
+        pytest.param(partial(recover, raise_own_error), "dead", id="project's error"),
+        pytest.param(partial(recover, lambda _: client.fail()), "dead", id="project's fallback"),
+        pytest.param(
+            partial(recover, partial(client.fail, client.ClientError)), "dead", id="passed on"
+        ),
+    ],
+)
+def test_error_is_transient_if_a_library_wrapped_an_outage(
+    settings: Settings, function: Callable[[], None], outcome: str
+) -> None:
+    configure(settings, MAX_ATTEMPTS=1, TRANSIENT_RETRY_FOR=HOUR, BACKOFF=(600, 600))
+
+    @handler("charge")
+    def charge(delivery: Delivery) -> None:
+        function()
+
+    publish("charge", 1, group="g")
+
+    assert [item.outcome for item in run_until_empty(raise_errors=False).failures] == [outcome]
 
 
 def test_transient_errors_are_retried_for_an_hour(

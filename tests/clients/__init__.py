@@ -1,0 +1,1 @@
+"""Tests with the newest versions of common clients, which `make clients` installs."""
