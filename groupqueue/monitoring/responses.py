@@ -7,7 +7,6 @@ import logging
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from http import HTTPStatus
 from typing import Any, TypeVar, cast
 
@@ -22,6 +21,7 @@ from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox.backlog import Backlog, get_backlog, get_outbox_databases
 from groupqueue.queues import Queue, get_queue
 from groupqueue.reports.autoscaling import count_due_work
+from groupqueue.reports.other_queues import read_queues
 from groupqueue.reports.problems import find_problems
 from groupqueue.reports.statistics import serialize_stats
 
@@ -38,7 +38,7 @@ _queries: dict[tuple[str, str], _Query] = {}
 
 def get_stats() -> HttpResponse:
     """Return each queue's `group_queues stats --json` output and its trend for the last hour."""
-    results = _read_all_queues(_serialize_queue)
+    results = read_queues(conf.configured_queues(), _serialize_queue)
     return JsonResponse(
         {
             "queues": [
@@ -68,7 +68,7 @@ def get_metrics() -> HttpResponse:
         reading = prometheus.read(view := views[queue.name])
         return reading._replace(due_work=count_due_work(view, reading.snapshot))
 
-    readings = _read_all_queues(read)
+    readings = read_queues(conf.configured_queues(), read)
     unread = Backlog(trouble="the query did not finish")
     outboxes = {name: query.result(unread) for name, query in queries.items()}
     for name, reading in readings.items():
@@ -143,18 +143,3 @@ def _serialize_queue(queue: Queue) -> dict[str, Any]:
     if view.skipped:  # Monitors that only look for "error" must notice an unavailable shard.
         document |= skipped_to_dict(view.skipped) | {"error": describe_skipped(view.skipped)}
     return document
-
-
-def _read_all_queues(read: Callable[[Queue], T]) -> dict[str, T | GroupQueueError]:
-    """Read all queues concurrently, because each unreachable server takes seconds to time out."""
-
-    @suppress_tracing()
-    def try_read(name: str) -> T | GroupQueueError:
-        try:
-            return read(get_queue(name, fail_fast=True))
-        except GroupQueueError as error:
-            return error
-
-    names = conf.configured_queues()
-    with ThreadPoolExecutor(len(names)) as pool:
-        return dict(zip(names, pool.map(try_read, names), strict=True))

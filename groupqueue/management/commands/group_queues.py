@@ -33,6 +33,7 @@ from groupqueue.management.base import (
     Subcommand,
 )
 from groupqueue.management.help_text import COMMON, HelpFormatter, format_examples, format_overview
+from groupqueue.management.other_queues import point_to_other_queues
 from groupqueue.management.output import (
     escape_for_stream,
     escape_output,
@@ -157,7 +158,7 @@ class Command(BaseCommand):
             _require_terminal(subcommand.name)
             if prompt:
                 self._confirm(prompt)
-        result = subcommand.handle(queue, options)
+        result = point_to_other_queues(queue.name, options, subcommand.handle(queue, options))
         self._print(queue, result, as_json=options["json"])
         self._print_warnings(result)
         if result.exit_code:
@@ -213,7 +214,7 @@ class Command(BaseCommand):
         Errors are returned instead of raised, so that `watch` keeps running.
         """
         try:
-            result = stats(queue, options)
+            result = point_to_other_queues(queue.name, options, stats(queue, options))
         except GroupQueueError as error:
             failure = _command_error(error)
             self.stderr.write(str(failure))

@@ -287,7 +287,8 @@ def _format_report(report: Report) -> str:
     if report.error:
         parts.append(f"check failed: {printable(report.error)}")
     elif not (report.findings or report.faults):
-        parts.append("no problems found")
+        is_complete = report.audit is not None and report.audit.is_complete
+        parts.append("no problems found" + ("" if is_complete else " in the part that was checked"))
     return "\n".join(parts)
 
 

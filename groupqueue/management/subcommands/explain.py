@@ -27,6 +27,7 @@ from groupqueue.queues import PartialQueue, Queue
 from groupqueue.queues.base import MAX_PAGE_SIZE
 from groupqueue.reports.inactive_messages import RelatedMessages, find_related
 from groupqueue.reports.message_details import find_message
+from groupqueue.reports.other_queues import get_other_queues
 
 MAX_LISTED = 10
 MAX_ERROR_LENGTH = 500
@@ -58,10 +59,11 @@ def report_empty_group(queue: Queue, group: str, result: Output) -> Output:
     """Add an error and a non-zero exit code to the output, and suggest similar group names."""
     similar = queue.partial().suggest_groups(group)
     suggestion = f" Similar groups: {', '.join(map(identifier, similar))}" if similar else ""
+    place = _name_queue(queue.name)
     return replace(
         result,
         document=result.document | {"alike": similar},
-        error=f"Group {identifier(group)} has no messages waiting.{suggestion}",
+        error=f"Group {identifier(group)} has no messages waiting{place}.{suggestion}",
         exit_code=EXIT_NOT_DONE,
     )
 
@@ -97,7 +99,7 @@ def _format(
     has_finished_messages = related.history and related.history.entries
     if explanation.state != "empty" and not has_finished_messages:
         related = related._replace(history=None)
-    summary = _describe_state(explanation)
+    summary = _describe_state(queue.name, explanation)
     if error := _read_last_error(queue, explanation):
         summary += f"\nLast error: {excerpt(error, MAX_ERROR_LENGTH)}"
     parts = (
@@ -110,12 +112,17 @@ def _format(
     return "\n\n".join(filter(None, parts))
 
 
-def _describe_state(explanation: Explanation) -> str:
+def _name_queue(queue: str) -> str:
+    return f" in queue {queue}" if get_other_queues(queue) else ""
+
+
+def _describe_state(queue: str, explanation: Explanation) -> str:
     """Return the opening sentence, with the reason that the admin gives."""
     view = explanation.group
     subject = f"Group {printable(view.group)}"
     if short_id := abbreviate_ungrouped(view.group, view.head_id):
         subject = f"The group of message {short_id}"
+    subject += _name_queue(queue)
     reason = printable(explanation.reason).removesuffix(".")
     if view.state == "halted":
         code = view.held_reason

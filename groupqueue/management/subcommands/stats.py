@@ -11,7 +11,7 @@ from groupqueue.common.command_lines import format_command_line
 from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.conf import get_config
 from groupqueue.core import json_output
-from groupqueue.core.inspection.message_counts import GROUPS_PER_LIST, count_messages
+from groupqueue.core.inspection.message_counts import GROUPS_PER_LIST, MessageCounts, count_messages
 from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.management import arguments, output
 from groupqueue.management.base import EXIT_EXCEEDED, Options, Output, Subcommand, allow_partial
@@ -57,6 +57,15 @@ def topics(queue: Queue, _: Options) -> Output:
 
 
 TOPICS = Subcommand(name="topics", help="Estimate the backlog of each topic.", handle=topics)
+
+
+def format_counts(counts: MessageCounts) -> str:
+    """List how many messages are running, waiting, retrying and blocked."""
+    text = (
+        f"{counts.running:,} running, {counts.waiting:,} waiting,"
+        f" {counts.retrying:,} retrying, {counts.blocked:,} blocked"
+    )
+    return text if counts.is_exact else f"{text} (estimated)"
 
 
 def status_lines(snapshot: Snapshot, document: dict[str, Any]) -> list[str]:
@@ -162,12 +171,8 @@ def _format_stats(
 
 def _summary_lines(queue: Queue, snapshot: Snapshot) -> list[str]:
     counts = queue.run(count_messages(queue.shards, queue.partial().skipped, snapshot))
-    summary = (
-        f"Tasks and messages: {counts.running:,} running, {counts.waiting:,} waiting,"
-        f" {counts.retrying:,} retrying, {counts.blocked:,} blocked"
-    )
     lines = [
-        summary if counts.is_exact else f"{summary} (estimated)",
+        f"Tasks and messages: {format_counts(counts)}",
         f"queue {queue.name} at {format_time(snapshot.taken_at)}",
     ]
     if snapshot.scheduled:
