@@ -12,6 +12,7 @@ from django.db import Error, connections
 
 from groupqueue import conf
 from groupqueue.core.inspection.inactive_message_finder import Query
+from groupqueue.core.inspection.name_matching import rank_group
 from groupqueue.core.messages import Envelope, from_epoch_ms
 from groupqueue.core.validators import validate_choice
 from groupqueue.database.connection_recovery import discard_if_broken
@@ -168,14 +169,15 @@ def search_outbox(queue: str, query: Query) -> OutboxMatches:
     except OutboxUnavailable:
         return OutboxMatches((), is_complete=False)
     unique_rows = dict.fromkeys(row for page in pages for row in page.rows)
-    matches = tuple(
+    matches = [
         row
         for row in unique_rows
         if query.matches(row.group.encode(errors="replace"), row.id.encode())
-    )
+    ]
+    matches.sort(key=lambda row: rank_group(row.group, query.text))
     has_read_all = all(len(page.rows) >= page.total for page in pages)
     is_complete = has_read_all and len(matches) <= query.limit
-    return OutboxMatches(matches[: query.limit], is_complete)
+    return OutboxMatches(tuple(matches[: query.limit]), is_complete)
 
 
 def _filter_rows(

@@ -88,15 +88,17 @@ def search_payloads(
     cursor: str = "",
     limit: int,
     max_scanned: int | None = None,
+    is_exact: bool = False,
 ) -> PayloadMatches:
     """Search one source or all of them, until `limit` matches are found or the scan's limits end.
 
-    `max_scanned` replaces MAX_SCANNED. Unavailable shards are added to `queue.skipped`.
+    `max_scanned` replaces MAX_SCANNED. With `is_exact`, the text must be a whole value. Unavailable
+    shards are added to `queue.skipped`.
 
     Raises:
         InvalidArgument: If an argument is invalid, or `SHOW_PAYLOADS` hides all payloads.
     """
-    matcher = PayloadMatcher(queue.name, text)
+    matcher = PayloadMatcher(queue.name, text, is_exact=is_exact)
     if not (sources := [name for name in SOURCES if source in ("", name)]):
         message = _("The source must be one of %(sources)s, got %(source)r.")
         raise InvalidArgument(message % {"sources": ", ".join(SOURCES), "source": source})

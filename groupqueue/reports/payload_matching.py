@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import re
 import unicodedata
+from collections.abc import Iterator
 
 from django.utils.translation import gettext as _
 
@@ -30,11 +31,13 @@ _to_json = json.JSONEncoder(ensure_ascii=False).encode
 class PayloadMatcher:
     """Finds a text in payloads, ignoring case.
 
+    With `is_exact`, the text must be a whole string or number, such as one argument of a call.
+
     Raises:
         InvalidArgument: If the text is empty or too long, or `SHOW_PAYLOADS` hides all payloads.
     """
 
-    def __init__(self, queue: str, text: str) -> None:
+    def __init__(self, queue: str, text: str, *, is_exact: bool = False) -> None:
         config = conf.get_config(queue)
         if not config.show_payloads:
             message = _("Payloads can't be searched, because SHOW_PAYLOADS hides them.")
@@ -45,6 +48,7 @@ class PayloadMatcher:
             raise InvalidArgument(message % {"limit": MAX_TEXT_LENGTH, "length": len(text)})
         text = unicodedata.normalize("NFC", text)
         self._queue = queue
+        self._exact_value = text.casefold() if is_exact else None
         # The text can be part of a string, in which JSON escapes quotes, or of the JSON itself.
         self._spellings = {text, _to_json(text)[1:-1]}
         # It can also be copied from a call as tables show it: send(17, to="eve").
@@ -71,11 +75,13 @@ class PayloadMatcher:
         if "payload" not in data:
             return None
         payload = data["payload"]
-        if message.topic not in TASK_TOPICS or not isinstance(payload, dict):
-            return self._get_excerpt(_to_json(payload))
-        # The other fields are options, which are the same for many tasks.
-        excerpt = self._get_excerpt(_to_json([payload.get("args"), payload.get("kwargs")]))
-        if not excerpt and self._may_be_call:
+        is_call = message.topic in TASK_TOPICS and isinstance(payload, dict)
+        # A call's other fields are options, which are the same for many tasks.
+        searched = [payload.get("args"), payload.get("kwargs")] if is_call else payload
+        if self._exact_value is not None and self._exact_value not in _get_values(searched):
+            return ""
+        excerpt = self._get_excerpt(_to_json(searched))
+        if is_call and not excerpt and self._may_be_call:
             return self._get_excerpt(format_payload(message.topic, payload))
         return excerpt
 
@@ -89,3 +95,18 @@ class PayloadMatcher:
         offset = found.start() if found else 0
         start = min(offset - EXCERPT_MARGIN, len(text) - EXCERPT_LENGTH + 1)
         return truncate(f"…{text[start:]}" if start > 0 else text, EXCERPT_LENGTH)
+
+
+def _get_values(payload: object) -> Iterator[str]:
+    """Yield the strings and numbers in a payload of JSON types, as case-folded text."""
+    pending = [payload]
+    while pending:
+        value = pending.pop()
+        if isinstance(value, dict):
+            pending += value.values()
+        elif isinstance(value, list | tuple):
+            pending += value
+        elif isinstance(value, str):
+            yield unicodedata.normalize("NFC", value).casefold()
+        else:
+            yield _to_json(value)

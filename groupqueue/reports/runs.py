@@ -6,6 +6,7 @@ import datetime
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -96,6 +97,7 @@ def find_runs(
     *,
     limit: int,
     text: str = "",
+    is_exact: bool = False,
     cursor: str = "",
     with_arguments: bool = False,
     max_calls: int | None = None,
@@ -107,6 +109,7 @@ def find_runs(
         selection: Selects runs by name, outcome and time.
         limit: The maximum number of runs to return.
         text: Only return tasks whose visible arguments contain this text.
+        is_exact: Whether the text must be a whole value.
         cursor: The cursor of the previous page.
         with_arguments: Whether to read the tasks' messages even without a `text`.
         max_calls: Replaces MAX_CALLS.
@@ -117,7 +120,7 @@ def find_runs(
     limits = conf.get_config(queue.name).history
     if limits is None:
         return RunPage(is_enabled=False)
-    matcher = PayloadMatcher(queue.name, text) if text else None
+    matcher = PayloadMatcher(queue.name, text, is_exact=is_exact) if text else None
     scan = HistoryScan(
         queue.shards,
         limits,
@@ -137,6 +140,30 @@ def find_runs(
         is_continued=bool(cursor),
         is_partial=bool(queue.skipped) or queue.shards.layout.is_changing,
     )
+
+
+def read_runs(queue: PartialQueue, entries: Sequence[HistoryEntry]) -> list[Run]:
+    """Return history entries as runs, with the messages of the tasks whose results are stored."""
+    tasks = [entry for entry in entries if _may_be_task(entry)]
+
+    def read(prefix: str, indexes: list[int]) -> Flow[Sequence[bytes]]:
+        ids = [tasks[index].id for index in indexes]
+        bodies: list[bytes] = []
+        while unread := ids[len(bodies) :]:  # Large replies are truncated.
+            bodies += yield calls.history.read_bodies(prefix, unread)
+        return bodies
+
+    codec = conf.get_config(queue.name).codec
+    messages = {}
+    if tasks:
+        with suppress(ServerUnavailable):  # The caller can still list the runs.
+            bodies = queue.run(queue.shards.run_for_groups([task.group for task in tasks], read))
+            messages = {
+                task.id: decode_body(task.id, 0, body, codec)
+                for task, body in zip(tasks, bodies, strict=True)
+                if body
+            }
+    return [Run(entry, messages.get(entry.id)) for entry in entries]
 
 
 def describe_no_runs(queue: str, page: RunPage) -> str:
@@ -177,6 +204,11 @@ def describe_unsearched(page: RunPage) -> Iterator[str]:
     ):
         if count:
             yield text % f"{count:,}"
+
+
+def _may_be_task(entry: HistoryEntry) -> bool:
+    # With a custom codec, the entry of a task that never ran has no topic.
+    return entry.topic in TASK_TOPICS or not entry.topic
 
 
 class _Search:
@@ -223,9 +255,7 @@ class _Search:
         bodies = {}
         indexes_by_shard = defaultdict(list)
         for index, item in enumerate(batch):
-            # With a custom codec, the entry of a task that never ran has no topic.
-            may_be_task = item.entry.topic in TASK_TOPICS or not item.entry.topic
-            if self._with_arguments and may_be_task:
+            if self._with_arguments and _may_be_task(item.entry):
                 indexes_by_shard[item.shard].append(index)
             else:
                 bodies[index] = _NO_BODY

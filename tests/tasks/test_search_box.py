@@ -243,3 +243,41 @@ def test_text_matches_however_it_is_stored(
 
 def test_long_text_is_rejected(admin_client: Client) -> None:
     assert "The search text must be 1 to 512 bytes" in find(admin_client, "x" * 513).html
+
+
+@pytest.mark.parametrize("shards", [1, 3])
+def test_exact_matches_come_before_newer_partial_ones(
+    jobs: Any, admin_client: Client, settings: Any, shards: int
+) -> None:
+    configure_queues(settings, SHARDS=shards)
+    for number in (17, *range(1700, 1730), 117):
+        jobs.ship.enqueue(number)
+        enqueue_in_every_state(jobs, number)
+        jobs.invoice.using(group=f"order-{number}").enqueue(0)
+    run_until_empty(raise_errors=False)
+
+    page = find(admin_client, "17")
+
+    exact, _divider, others = page.html.partition("Other matches, which contain")
+    calls = re.findall(r"<bdi>(\w+\(\d+\))</bdi>", exact)
+    assert set(calls) == {"ship(17)", "note(17)", "mail(17)", "invoice(17)"}
+    assert page.groups("groups-default") == ["order-17"]
+    assert "ship(1729)" in others
+    assert "(17)" not in others
+    ids = [attributes["id"] for tag, attributes in page.tags if tag == "section"]
+    assert len(ids) == len(set(ids))
+
+
+def test_last_part_of_a_group_is_found_without_access_to_payloads(jobs: Any) -> None:
+    tomorrow = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=1)
+    for number in (17, *range(1700, 1730)):
+        jobs.ship.enqueue(number)
+        jobs.ship.using(run_after=tomorrow).enqueue(number)
+        jobs.mail.using(group=f"order-{number}").enqueue(number)
+        jobs.mail.using(group=f"other-{number}0").enqueue(17)
+        run_until_empty(raise_errors=False)
+
+    page = find(sign_in("view_groupqueue"), "17")
+
+    for source in ("scheduled", "dead", "history"):
+        assert set(column(page.tables[f"{source}-default"], "Group")) == {"order-17"}, source

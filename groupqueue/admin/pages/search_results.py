@@ -34,6 +34,7 @@ from groupqueue.core.inspection.message_finder import (
     find_in_group,
     find_in_queue,
 )
+from groupqueue.core.inspection.name_matching import OTHER, rank_group
 from groupqueue.core.inspection.stored_messages import StoredMessage
 from groupqueue.core.messages import MAX_GROUP_BYTES
 from groupqueue.core.text_formatting import printable
@@ -41,6 +42,7 @@ from groupqueue.core.validators import validate_utf8
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.reports.inactive_messages import RelatedMessages, find_related
 from groupqueue.reports.message_details import MessageDetails, find_by_id, strip_ellipsis
+from groupqueue.reports.other_queues import get_other_queues
 from groupqueue.reports.topic_details import find_topics
 
 MAX_RESULTS = 20
@@ -50,29 +52,38 @@ MAX_CALLS = 34
 CALLS_PER_OTHER_QUEUE = 6
 
 
+class _Matches(NamedTuple):
+    names: SearchResult
+    related: RelatedMessages
+    arguments: ArgumentMatches
+
+
 class _QueueResults(NamedTuple):
-    blocks: list[Block]
+    exact: list[Block]
+    others: list[Block]
     gaps: list[Gap]
 
 
 def get_blocks(context: PageContext) -> list[Block]:
-    """Return the matches in each queue, starting with the current one, and what was left out."""
+    """Return the exact matches in each queue, then the other matches, and what was left out."""
     text = strip_ellipsis(context.params["text"].strip())
     if not text:
         return [Notice(text=_("Enter a message id, or part of a group, task or topic name."))]
     validate_utf8(_("The search text"), text, MAX_GROUP_BYTES)
-    other_queues = [name for name in conf.configured_queues() if name != context.queue_name]
-    blocks: list[Block] = []
+    exact: list[Block] = []
+    others: list[Block] = []
     gaps: dict[str, list[Gap]] = {}
-    for name in (context.queue_name, *other_queues):
+    for name in (context.queue_name, *get_other_queues(context.queue_name)):
         is_selected = name == context.queue_name
         try:
             results = _search_queue(text, context.for_queue(name), is_selected=is_selected)
         except GroupQueueError as error:
             notice = Notice(text=f"{name}: {printable(str(error))}", style="error")
-            results = _QueueResults([notice], [Gap(_("The whole queue, which can't be read."))])
-        blocks += results.blocks
+            results = _QueueResults([], [notice], [Gap(_("The whole queue, which can't be read."))])
+        exact += results.exact
+        others += results.others
         gaps[name] = results.gaps
+    blocks = _join(exact, others, text)
     runs = Cell(_("Search runs by name"), link=context.url("runs", name=text))
     topic = Cell(_("Open as a task or topic"), link=context.url("topic", topic=text))
     return [
@@ -98,14 +109,15 @@ def _search_queue(text: str, context: PageContext, *, is_selected: bool) -> _Que
         # A direct lookup may still find a message that these scans missed.
         details = None if is_id_listed else find_by_id(queue, text)
         arguments = search_arguments(text, context, limit=MAX_RESULTS, is_selected=is_selected)
-        blocks: list[Block] = [
-            *_name_tables(details, find_topics(name, text), context),
-            *_tables(result, context),
-            *(
-                replace(table, id=f"{table.id}-{name}", caption=f"{table.caption} ({name})")
-                for table in _message_tables(related, arguments, context)
-                if table.rows
-            ),
+        topics = find_topics(name, text)
+        matches = _Matches(result, related, arguments)
+        exact: list[Block] = [
+            *([_message_table(details, context)] if details else []),
+            *_match_tables(_select(matches, text, is_exact=True), context),
+        ]
+        others: list[Block] = [
+            *([_topics_table(topics, context)] if topics else []),
+            *_match_tables(_select(matches, text, is_exact=False), context),
         ]
     # Selecting another queue searches it with the higher limits.
     link = "" if is_selected else context.url("find", text=text)
@@ -113,7 +125,63 @@ def _search_queue(text: str, context: PageContext, *, is_selected: bool) -> _Que
     if queue.skipped:
         shards = ", ".join(map(str, sorted(queue.skipped)))
         gaps.append(Gap(_("Unavailable shards: %s.") % shards))
-    return _QueueResults(blocks, gaps)
+    return _QueueResults(exact, others, gaps)
+
+
+def _select(matches: _Matches, text: str, *, is_exact: bool) -> _Matches:
+    """Return either the exact matches of an id, an argument or a group's last part, or the rest."""
+    names, related, arguments = matches
+
+    def keeps(group: str, message_id: str = "") -> bool:
+        is_exact_message = message_id == text or message_id in arguments.exact_ids
+        return (is_exact_message or rank_group(group, text) != OTHER) == is_exact
+
+    history = related.history
+    if history:
+        entries = tuple(entry for entry in history.entries if keeps(entry.group, entry.id))
+        history = history._replace(entries=entries)
+    return _Matches(
+        names._replace(
+            groups=tuple(view for view in names.groups if keeps(view.group)),
+            messages=tuple(item for item in names.messages if keeps(item.group, item.id)),
+        ),
+        related._replace(
+            outbox=tuple(row for row in related.outbox if keeps(row.group, row.id)),
+            scheduled=tuple(item for item in related.scheduled if keeps(item.group, item.id)),
+            dead_letters=tuple(
+                letter for letter in related.dead_letters if keeps(letter.group, letter.message.id)
+            ),
+            history=history,
+        ),
+        ArgumentMatches(
+            messages=[item for item in arguments.messages if keeps(item.group, item.message.id)],
+            outbox=[row for row in arguments.outbox if keeps(row.group, row.id)],
+            runs=[run for run in arguments.runs if keeps(run.entry.group, run.entry.id)],
+        ),
+    )
+
+
+def _join(exact: list[Block], others: list[Block], text: str) -> list[Block]:
+    """Return the exact matches followed by the others, whose tables need ids of their own."""
+    if not exact or not any(isinstance(block, Table) for block in others):
+        return [*exact, *others]
+    used_ids = {block.id for block in exact if isinstance(block, Table)}
+    divider = Notice(text=_("Other matches, which contain “%s”:") % printable(text), style="quiet")
+    renamed = (
+        replace(block, id=f"other-{block.id}")
+        if isinstance(block, Table) and block.id in used_ids
+        else block
+        for block in others
+    )
+    return [*exact, divider, *renamed]
+
+
+def _match_tables(matches: _Matches, context: PageContext) -> Iterator[Block]:
+    name = context.queue_name
+    yield from _tables(matches.names, context)
+    for table in _message_tables(matches.related, matches.arguments, context):
+        if table.rows:
+            yield replace(table, id=f"{table.id}-{name}", caption=f"{table.caption} ({name})")
 
 
 def _message_tables(
@@ -178,34 +246,32 @@ def _gaps_table(gaps: dict[str, list[Gap]]) -> Table:
     )
 
 
-def _name_tables(
-    details: MessageDetails | None, topics: list[str], context: PageContext
-) -> Iterator[Table]:
-    """Yield tables of the message with the full id, and of the matching topics."""
-    queue = {"queue": context.queue_name}
-    if details:
-        message_id = context.message_cell(details.id, details.group)
-        call = context.topic_cell(details.name)
-        if details.message:
-            call = call_cell(details.message, context, link=message_id.link)
-        cells = (
-            message_id,
-            context.group_cell(details.group, details.id),
-            Cell(state_notice(details, context).text),
-        )
-        yield Table(
-            id=f"message-{context.queue_name}",
-            caption=_("Messages in queue %(queue)s") % queue,
-            columns=list(map(Column, (_("Call"), _("Message"), _("Group"), _("Status")))),
-            rows=[Row(call, cells)],
-        )
-    if topics:
-        yield Table(
-            id=f"topics-{context.queue_name}",
-            caption=_("Tasks and topics in queue %(queue)s") % queue,
-            columns=[Column(_("Name")), Column(_("Runs"))],
-            rows=[_topic_row(name, context) for name in topics],
-        )
+def _message_table(details: MessageDetails, context: PageContext) -> Table:
+    """Return a table of the message with the full id."""
+    message_id = context.message_cell(details.id, details.group)
+    call = context.topic_cell(details.name)
+    if details.message:
+        call = call_cell(details.message, context, link=message_id.link)
+    cells = (
+        message_id,
+        context.group_cell(details.group, details.id),
+        Cell(state_notice(details, context).text),
+    )
+    return Table(
+        id=f"message-{context.queue_name}",
+        caption=_("Messages in queue %(queue)s") % {"queue": context.queue_name},
+        columns=list(map(Column, (_("Call"), _("Message"), _("Group"), _("Status")))),
+        rows=[Row(call, cells)],
+    )
+
+
+def _topics_table(topics: list[str], context: PageContext) -> Table:
+    return Table(
+        id=f"topics-{context.queue_name}",
+        caption=_("Tasks and topics in queue %(queue)s") % {"queue": context.queue_name},
+        columns=[Column(_("Name")), Column(_("Runs"))],
+        rows=[_topic_row(name, context) for name in topics],
+    )
 
 
 def _topic_row(name: str, context: PageContext) -> Row:

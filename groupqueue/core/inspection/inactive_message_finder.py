@@ -15,6 +15,7 @@ from groupqueue.core.calls.inspection import LookupSource
 from groupqueue.core.codec import Codec
 from groupqueue.core.inspection.dead_letter_ids import with_shard
 from groupqueue.core.inspection.dead_letters import DeadLetter, dead_letters_decoder
+from groupqueue.core.inspection.name_matching import LAST_PART, OTHER, WHOLE_NAME, rank_group
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.inspection.stored_messages import Scheduled, decode_scheduled
 from groupqueue.core.message_history import (
@@ -60,7 +61,7 @@ class Query(NamedTuple):
 
 
 class Matches(NamedTuple):
-    """The messages that match a query, with exact matches on the group name first."""
+    """The messages that match a query, with the best matches on the group name first."""
 
     scheduled: tuple[Scheduled, ...]
     dead_letters: tuple[DeadLetter, ...]
@@ -98,7 +99,7 @@ def look_up(
     incomplete.update(*(result.incomplete for result in scans))
 
     def select(source: LookupSource, matches: Iterable[_Match]) -> tuple[_Match, ...]:
-        ordered = sorted(matches, key=lambda match: match.group != query.text)
+        ordered = sorted(matches, key=lambda match: rank_group(match.group, query.text))
         if len(ordered) > query.limit:
             incomplete.add(source)
         return tuple(ordered[: query.limit])
@@ -190,26 +191,31 @@ def _scan_shard(
 
 
 def _filter_history(pages: list[bytes], query: Query, cutoff_ms: int) -> Iterator[RawEntry]:
-    """Yield the history entries that match exactly, then any partial matches for a search.
+    """Yield the history entries of each rank in turn. Only a search has more than the best rank.
 
-    Up to `query.limit + 1` entries of each kind are yielded, so that the caller can tell whether
+    Up to `query.limit + 1` entries of each rank are yielded, so that the caller can tell whether
     the limit was exceeded.
     """
-    for variant in (query._replace(is_search=False), query)[: 1 + query.is_search]:
-        text = query.text.encode().lower() + (b"" if variant.is_search else b"\xfe")
+    for rank in (WHOLE_NAME, LAST_PART, OTHER) if query.is_search else (WHOLE_NAME,):
+        # A separator follows the end of a group's name.
+        text = query.text.encode().lower() + (b"" if rank == OTHER else b"\xfe")
         entries = split_pages((page for page in pages if text in page.lower()), text)
-        yield from islice(
-            (
-                raw
-                for raw in entries
-                if raw.time_us >= cutoff_ms * 1000 and variant.matches(*raw.key)
-            ),
-            query.limit + 1,
+        matches = (
+            raw
+            for raw in entries
+            if raw.time_us >= cutoff_ms * 1000
+            and query.matches(*raw.key)
+            and _rank_entry(raw, query) == rank
         )
+        yield from islice(matches, query.limit + 1)
+
+
+def _rank_entry(raw: RawEntry, query: Query) -> int:
+    group, _message_id = raw.key
+    return rank_group(group.decode(errors="replace"), query.text)
 
 
 def _decode_history(scans: Iterable[_Scan], query: Query) -> Iterator[HistoryEntry]:
-    name = query.text.encode()
     unique = dict.fromkeys(raw for scan in scans for raw in scan.rows["history"])
-    ordered = sorted(unique, key=lambda raw: (raw.key[0] != name, -raw.time_us))
+    ordered = sorted(unique, key=lambda raw: (_rank_entry(raw, query), -raw.time_us))
     return islice(filter(None, map(RawEntry.decode, ordered)), query.limit + 1)

@@ -13,6 +13,7 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
 from groupqueue.core.inspection.dead_letter_ids import with_shard
+from groupqueue.core.inspection.name_matching import rank_group
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.inspection.snapshot import GroupView, decode_existing_groups, decode_text
 from groupqueue.core.inspection.stored_messages import (
@@ -77,7 +78,8 @@ class SearchResult(NamedTuple):
     """The groups and messages that match a query, returned by `Queue.find()`.
 
     Attributes:
-        groups: The exact match, then prefix matches, then substring matches.
+        groups: The exact match, then names whose last part is the query (such as "order-17" for
+            "17"), then prefix matches, then substring matches.
         messages: Messages whose id starts or ends with the query.
         scanned: Number of groups whose names were checked. If the query looks like a message id,
             the number of groups whose messages were checked.
@@ -200,6 +202,12 @@ def find_similar_groups(
     return ()
 
 
+class _Position(NamedTuple):
+    cursor: str
+    seen: int
+    """The approximate number of names before the cursor."""
+
+
 class _Search:
     """The results and progress of a search in one shard."""
 
@@ -220,36 +228,48 @@ class _Search:
         """The message scan cursor for each source. Empty once the source has been fully scanned."""
 
     def scan_groups(self, source: str) -> Flow[None]:
-        """Scan group names until there are enough prefix matches."""
-        cursor, seen, count, pattern = "0", 0, FIRST_PAGE_SIZE, b"*" + _prefix_pattern(self._query)
-        for _ in range(self._calls_left):
-            self._calls_left -= 1
-            now_ms, names, next_cursor, omitted, rows = yield calls.inspection.find(
-                self._prefix,
-                source,
-                cursor,
-                count,
-                pattern=pattern,
-                text=self._query,
-                limit=self._limit,
-            )
-            cursor, seen, count = (
-                next_cursor.decode(),
-                min(names, seen + count),
-                self._sizes.names,
-            )
-            self._names_seen = max(self._names_seen, seen)
-            self._is_complete = self._is_complete and not omitted
-            for view in decode_existing_groups(rows, now_ms):
-                if self._query.casefold() in view.group.casefold():
-                    self.groups[view.group] = view
-            if cursor == "0":
+        """Scan group names. Once there are enough matches, only look for better ones."""
+        name = _name_pattern(self._query)
+        position = _Position("0", 0)
+        while self._calls_left:
+            position = yield from self._scan_names(source, position, b"*" + name + b"*")
+            if position.cursor == "0":
                 return
+            if len(self.groups) >= self._limit:
+                break
+        self._is_complete = False
+        # Names that end with the query rank higher, so they get the first half of the calls.
+        prefix_position = position
+        for _ in range((self._calls_left + 1) // 2):
+            position = yield from self._scan_names(source, position, b"*[^a-zA-Z0-9]" + name)
+            if position.cursor == "0":
+                break
+        position = prefix_position
+        while self._calls_left and position.cursor != "0":
             if sum(_has_prefix(group, self._query) for group in self.groups) >= self._limit:
                 break
-            if len(self.groups) >= self._limit:
-                pattern = _prefix_pattern(self._query)
-        self._is_complete = False
+            position = yield from self._scan_names(source, position, name + b"*")
+
+    def _scan_names(self, source: str, position: _Position, pattern: bytes) -> Flow[_Position]:
+        """Add the matches on one page of names, and return the position of the next page."""
+        self._calls_left -= 1
+        count = self._sizes.names if position.seen else FIRST_PAGE_SIZE
+        now_ms, names, next_cursor, omitted, rows = yield calls.inspection.find(
+            self._prefix,
+            source,
+            position.cursor,
+            count,
+            pattern=pattern,
+            text=self._query,
+            limit=self._limit,
+        )
+        seen = min(names, position.seen + count)
+        self._names_seen = max(self._names_seen, seen)
+        self._is_complete = self._is_complete and not omitted
+        for view in decode_existing_groups(rows, now_ms):
+            if self._query.casefold() in view.group.casefold():
+                self.groups[view.group] = view
+        return _Position(next_cursor.decode(), seen)
 
     def scan_messages(self, source: str, max_calls: int = MAX_CALLS) -> Flow[None]:
         """Start or continue scanning a source for the message id."""
@@ -290,8 +310,9 @@ class _Search:
 
 
 def _best_matches(result: SearchResult, query: str, limit: int) -> SearchResult:
-    def sort_key(view: GroupView) -> tuple[bool, bool, int, str]:
-        return view.group != query, not _has_prefix(view.group, query), len(view.group), view.group
+    def sort_key(view: GroupView) -> tuple[int, bool, int, str]:
+        name = view.group
+        return rank_group(name, query), not _has_prefix(name, query), len(name), name
 
     return result._replace(
         groups=tuple(sorted(result.groups, key=sort_key)[:limit]),
@@ -304,11 +325,8 @@ def _has_prefix(group: str, query: str) -> bool:
     return group.casefold().startswith(query.casefold())
 
 
-def _prefix_pattern(query: str) -> bytes:
-    """Return a case-insensitive glob pattern for names that start with `query`.
-
-    The pattern is approximate, so it may also match names that don't start with `query`.
-    """
+def _name_pattern(query: str) -> bytes:
+    """Return a case-insensitive glob pattern for a text. It may also match some other texts."""
     parts: list[bytes] = []
     for character in query:
         lower, upper = character.lower().encode(), character.upper().encode()
@@ -316,7 +334,7 @@ def _prefix_pattern(query: str) -> bytes:
             parts += (b"[\\%c\\%c]" % pair for pair in zip(lower, upper, strict=True))
         else:
             parts.append(b"*")  # For example ß, whose uppercase form is SS.
-    return b"".join([*parts, b"*"])
+    return b"".join(parts)
 
 
 def _decode_location(kind: bytes, name: bytes, message_id: bytes, entry: bytes) -> MessageLocation:

@@ -5,7 +5,7 @@
 -- ARGV[2] cursor   string   scan cursor; starts and ends at "0"
 -- ARGV[3] names    integer  approximate names to scan; small hashes are read in full
 -- ARGV[4] pattern  string   HSCAN match pattern
--- ARGV[5] text     string   prefix matches come first, and an exact match is always included
+-- ARGV[5] text     string   an exact match is always included; see select_matches for the order of the others
 -- ARGV[6] limit    integer  1..200; how many groups to return besides exact matches
 -- Reply {now_ms, total names, cursor, matches omitted from this page, {group, …}}
 --   The exact-match rows come first and may describe groups that do not exist.
@@ -15,6 +15,7 @@
 --@include describe_group
 --@include flatten
 --@include get_parent_group
+--@include is_last_part
 local MIN_ID_LENGTH = 8
 
 local source = ARGV[1]
@@ -33,9 +34,10 @@ local function is_chance_match(group)
   return #text < MIN_ID_LENGTH and may_be_id and string.find(group, "^01%x+$") ~= nil
 end
 
--- Select the best partial matches on a page of the scan, beginning with the names that start with the text. Return
--- at most `limit` names, and the number of all partial matches.
+-- Select the best partial matches on a page of the scan, beginning with the names whose last part is the text, and
+-- then those that start with it. Return at most `limit` names, and the number of all partial matches.
 local function select_matches(entries)
+  local last_part_matches = {}
   local prefix_matches = {}
   local other_matches = {}
   local total = 0
@@ -45,14 +47,20 @@ local function select_matches(entries)
     -- The empty field of `paused` holds the queue's flags.
     if group ~= "" and not is_exact and not get_parent_group(group) and not is_chance_match(group) then
       total = total + 1
-      local starts_with_text = string.lower(string.sub(group, 1, #text)) == lowercase_text
-      local matches = starts_with_text and prefix_matches or other_matches
+      local matches = other_matches
+      if is_last_part(lowercase_text, group) then
+        matches = last_part_matches
+      elseif string.lower(string.sub(group, 1, #text)) == lowercase_text then
+        matches = prefix_matches
+      end
       if #matches < limit then table.insert(matches, group) end
     end
   end
-  local selected = prefix_matches
-  for _, group in ipairs(other_matches) do
-    if #selected < limit then table.insert(selected, group) end
+  local selected = last_part_matches
+  for _, matches in ipairs({ prefix_matches, other_matches }) do
+    for _, group in ipairs(matches) do
+      if #selected < limit then table.insert(selected, group) end
+    end
   end
   return selected, total
 end

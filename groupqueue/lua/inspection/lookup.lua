@@ -3,7 +3,7 @@
 -- KEYS[1] prefix     routing key of the shard
 -- ARGV[1] group      string   a group to match exactly, or "" for every page of the history
 -- ARGV[2] text       string   also match this lowercase part of a group name, or start or end of an id; "" for none
--- ARGV[3] limit      integer  exact matches, and other matches, to return from each source
+-- ARGV[3] limit      integer  matches of each kind to return from each source; see classify
 -- ARGV[4] max_bytes  integer  approximate amount to read from each source
 -- ARGV[5] scheduled  string   cursor; starts at "0", and "" skips the source
 -- ARGV[6] dead       string   cursor; starts at "+"
@@ -20,6 +20,7 @@
 --@include parse_scheduled_group
 --@include read_dead_letters
 --@include each_pair
+--@include is_last_part
 -- Reading a message costs about as much as scanning this many bytes of history.
 local SCHEDULED_COST_BYTES = 1000
 local DEAD_COST_BYTES = 2500
@@ -49,13 +50,26 @@ local function matches_id(id)
   return string.sub(id, 1, #text) == text or string.sub(id, ID_LENGTH - #text + 1, ID_LENGTH) == text
 end
 
--- Return the kind of match that a message is: "exact", "partial" or nil. `id` may be a whole element.
+-- Return the kind of match that a message is: "exact", "last_part", "partial" or nil. `id` may be a whole element.
 local function classify(message_group, id)
   if message_group == group then return "exact" end
   -- An ungrouped message's group is its id, which contains short numbers by chance.
   if #text < MIN_ID_LENGTH and message_group == string.sub(id, 1, ID_LENGTH) then return nil end
-  if matches_id(id) or contains_text(message_group) then return "partial" end
+  if contains_text(message_group) then return is_last_part(text, message_group) and "last_part" or "partial" end
+  if matches_id(id) then return "partial" end
   return nil
+end
+
+-- Return whether the text is the last part of any field on a page of the history, which may be a group's name.
+local function has_last_part(page)
+  if has_letters then page = string.lower(page) end
+  local ending = text .. HISTORY_SEPARATOR
+  local start = string.find(page, ending, 1, true)
+  while start do
+    if not string.find(string.sub(page, start - 1, start - 1), "%w") then return true end
+    start = string.find(page, ending, start + 1, true)
+  end
+  return false
 end
 
 -- Each reader calls add(kind, row) for the matches in one chunk. It returns the next cursor, or "" at the end, and
@@ -96,7 +110,7 @@ local function read_history(cursor, add)
     if group == "" or string.find(page, group_field, 1, true) then
       add("exact", page)
     elseif contains_text(page) then
-      add("partial", page)
+      add(has_last_part(page) and "last_part" or "partial", page)
     end
     bytes = bytes + #page
     last_score = score
@@ -109,7 +123,7 @@ end
 -- Read a source until it ends, has cost max_bytes or has too many exact matches. Return its part of the reply.
 local function scan(reader, cursor)
   local rows = {}
-  local counts = { exact = 0, partial = 0 }
+  local counts = { exact = 0, last_part = 0, partial = 0 }
   local function add(kind, row)
     counts[kind] = counts[kind] + 1
     -- Without a group, the caller wants every page of the history, so nothing before the cursor may be omitted.
@@ -122,7 +136,7 @@ local function scan(reader, cursor)
     cursor, chunk_bytes = reader(cursor, add)
     bytes = bytes + chunk_bytes
   end
-  local omitted = counts.exact + counts.partial - #rows
+  local omitted = counts.exact + counts.last_part + counts.partial - #rows
   return { cursor, omitted, rows }
 end
 

@@ -6,7 +6,7 @@ import pytest
 
 from groupqueue import Outgoing, publish, publish_many
 from groupqueue.core.calls import Settlement
-from groupqueue.core.inspection import error_summary, group_ranking
+from groupqueue.core.inspection import error_summary, group_ranking, message_finder
 from groupqueue.core.inspection.group_ranking import Order, RankedGroups
 from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.inspection.message_finder import SearchResult
@@ -134,7 +134,7 @@ def test_find_groups_by_substring(helper: QueueHelper) -> None:
     helper.queue.pause("order-1 but empty")
 
     for text, expected in {
-        "order-1": ["order-1", "Order-1", "order-10", "order-1 but empty", "my-order-1"],
+        "order-1": ["order-1", "Order-1", "my-order-1", "order-10", "order-1 but empty"],
         "RDER-10": ["order-10"],
         "[1]*?\\": ["x[1]*?\\"],
         "äRGER": ["Ärger ß"],
@@ -203,6 +203,21 @@ def test_find_locates_a_message_in_any_state(helper: QueueHelper) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("stem", ["17", "order-17"])
+def test_find_lists_groups_whose_last_part_matches_first(
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch, stem: str
+) -> None:
+    monkeypatch.setattr(message_finder, "FIRST_PAGE_SIZE", 10)
+    wanted = ["customer:17", "long-order-17", "order_17"]
+    groups = [*(f"{stem}{number}" for number in range(1500)), "a117", *wanted]
+    publish_many([Outgoing("note", 1, group=group) for group in groups], on_commit=False)
+
+    result = helper.queue.find("17", limit=5)
+
+    assert sorted(view.group for view in result.groups[:3]) == wanted
+    assert not result.is_complete
+
+
 def test_find_takes_at_most_24_round_trips(helper: QueueHelper) -> None:
     ids = helper.publish("group", 1)
     helper.client.hset(f"{helper.queue.prefix}:prio", mapping={f"{n}": "0" for n in range(250_000)})
