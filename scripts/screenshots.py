@@ -51,7 +51,7 @@ def _save_pages(page: Page, admin: str) -> None:
     page.goto(f"{admin}?queue=default")
     _save(page, "dashboard", WIDE)
     page.goto(f"{admin}group/?group=order-4747")
-    _save(page, "group", README_WIDTH, last="#messages")
+    _save(page, "group", README_WIDTH, last="#steps")
     page.goto(f"{admin}errors/")
     _save(page, "errors", WIDE)
     page.goto(f"{admin}find/?text=4750")

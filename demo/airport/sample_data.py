@@ -7,6 +7,7 @@ import logging
 import time
 
 from django.db import transaction
+from django.utils import timezone
 
 from demo.airport import tasks
 from demo.settings import GROUPQUEUE
@@ -57,12 +58,15 @@ def _pause(group: str, user: str, reason: str) -> None:
 
 def _place_orders() -> None:
     """Place orders, one with an expired card and one with an unknown email address."""
+    next_week = timezone.now() + datetime.timedelta(weeks=1)
     for number in ORDERS:
         card = shop.EXPIRED_CARD if number == HALTED_ORDER else "4242"
         address = shop.UNKNOWN_ADDRESS if number == UNCONFIRMED_ORDER else "alan@example.com"
         with transaction.atomic():
+            shop.reserve_stock.enqueue(number, sku="MUG-12")
             shop.charge.enqueue(number, cents=1999, card=card)
             shop.ship.enqueue(number)
+            shop.ask_for_review.using(run_after=next_week).enqueue(number)
             shop.send_confirmation.enqueue(number, to=address)
 
 

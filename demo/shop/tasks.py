@@ -15,6 +15,13 @@ class CardDeclined(Exception):
     """A simulated error from the payment provider."""
 
 
+@task(group="order-{number}")
+def reserve_stock(number: int, *, sku: str) -> str:
+    """Simulate a reservation in the warehouse."""
+    time.sleep(STEP_SECONDS)
+    return f"Reserved {sku} for order {number}"
+
+
 @task(group="order-{number}", max_attempts=3)
 def charge(number: int, *, cents: int, card: str) -> str:
     """Simulate a payment. An expired card halts the order until an operator edits the call."""
@@ -29,6 +36,12 @@ def ship(number: int) -> str:
     """Simulate a shipment."""
     time.sleep(STEP_SECONDS)
     return f"Shipped order {number}"
+
+
+@task(group="order-{number}")
+def ask_for_review(number: int) -> str:
+    """Simulate a request for a review, which is enqueued with a delay."""
+    return f"Asked for a review of order {number}"
 
 
 @task(max_attempts=1, on_exhausted="dead_letter")

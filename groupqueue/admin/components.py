@@ -60,6 +60,8 @@ class Button:
     """Hidden fields to submit in addition to the queue, group and message. See `ActionForm`."""
     is_safe: bool = False
     """Whether the button is harmless, and so isn't styled as dangerous despite its prompt."""
+    is_primary: bool = False
+    """Whether the button stands out as the page's main action."""
     nonce: str = field(default_factory=lambda: secrets.token_hex(8), init=False, compare=False)
     """Identifies this rendering of the form, so that submitting it twice can be detected."""
 
@@ -182,7 +184,10 @@ class Notice:
     details: Sequence[str] = ()
     title: str = ""
     style: str = "warning"
-    """One of `error`, `warning`, `success` or `quiet`."""
+    """One of `error`, `warning`, `success`, `info` or `quiet`."""
+    is_headline: bool = False
+    buttons: Sequence[Button] = ()
+    links: Sequence[Cell] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -204,6 +209,45 @@ class Controls:
     template: ClassVar = "groupqueue/admin/controls.html"
     buttons: Sequence[Button]
     links: Sequence[Cell] = ()
+    label: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StepRow:
+    """One of a group's steps."""
+
+    call: Cell
+    message_id: Cell
+    style: str
+    """Selects the step's marker and colour."""
+    status: str
+    facts: Sequence[Cell] = ()
+    """Small print, such as when the step finished."""
+    error: str = ""
+    buttons: Sequence[Button] = ()
+    links: Sequence[Cell] = ()
+    texts: Sequence[Text] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StepRun:
+    """Consecutive steps, or a note about those that aren't listed."""
+
+    rows: Sequence[StepRow] = ()
+    summary: str = ""
+    """If set, the rows are hidden until the user clicks this text."""
+    note: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StepList:
+    """A group's steps, in order."""
+
+    template: ClassVar = "groupqueue/admin/steps.html"
+    runs: Sequence[StepRun]
+    note: str = ""
+    previous_link: Cell | None = None
+    next_link: Cell | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -343,6 +387,7 @@ class Columns:
 Block = (
     Columns
     | ProblemList
+    | StepList
     | Switch
     | Table
     | DefinitionList

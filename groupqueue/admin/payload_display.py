@@ -9,6 +9,7 @@ from typing import Any, TypeGuard
 
 from django.utils.translation import gettext as _
 
+from groupqueue import conf
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Text
 from groupqueue.admin.request_state import PageContext
@@ -20,6 +21,12 @@ from groupqueue.reports.payload_visibility import Message
 
 MAX_PREVIEW_LENGTH = 500
 MAX_INLINE_ARGUMENT_LENGTH = 80
+
+
+def can_see_arguments(context: PageContext) -> bool:
+    """Return whether the user may see payloads, at least in part."""
+    config = conf.get_config(context.queue_name)
+    return context.permissions.see_payloads and bool(config.show_payloads)
 
 
 def get_visible_data(message: Message, context: PageContext) -> dict[str, Any]:

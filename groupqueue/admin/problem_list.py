@@ -43,9 +43,9 @@ def problem_list(
                 first_rows.append(row)
                 seen_kinds.add(problem.id)
     empty = _(
-        "No problems were found with messages or workers. The servers' settings and the stored data"
-        " aren't checked here: run manage.py group_queues doctor."
-    )
+        "No problems were found with the messages or workers of %s. The servers' settings and the"
+        " stored data aren't checked here: run manage.py group_queues doctor."
+    ) % ", ".join(f"“{context.queue_name}”" for context, _problems in found)
     rows = _sort_by_severity(first_rows) + _sort_by_severity(further_rows)
     return ProblemList(rows=rows, empty=empty, buttons=buttons)
 

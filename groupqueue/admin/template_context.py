@@ -12,6 +12,7 @@ from groupqueue import conf
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Notice, Tab
 from groupqueue.admin.filter_params import get_filter_params
+from groupqueue.admin.formatting import Cell
 from groupqueue.admin.graphs import get_hours
 from groupqueue.admin.pages import DASHBOARD, OVERVIEW, PAGES, SEARCH, Page, runs
 from groupqueue.admin.request_state import PageContext
@@ -20,12 +21,16 @@ from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import GroupQueueError, InvalidArgument, InvalidMessage, WrongShards
 from groupqueue.outbox.row_inspector import OutboxUnavailable, count_rows
 from groupqueue.periodic import get_schedules
+from groupqueue.reports.other_queues import get_other_queues
 from groupqueue.transport import connections
 from groupqueue.transport.driver.single_node_client import measure_server_time
 
 MAX_OUTBOX_ROWS_COUNTED = 10_000
 MAX_SERVER_SHARE = 0.01
 """The share of a server's time that one open page may use by refreshing itself."""
+
+# The first three read the other queues too. The rest are about one message, and offer a search.
+_PAGES_WITHOUT_QUEUE_LINKS = (OVERVIEW, SEARCH, "group", "message", "letter", "edit")
 
 
 def get_live_context(page: str, context: PageContext) -> dict[str, Any]:
@@ -42,7 +47,7 @@ def get_live_context(page: str, context: PageContext) -> dict[str, Any]:
         label = f"{label} › {PAGES[page].label}"  # noqa: RUF001 - as in the breadcrumbs
     return {
         "queue": context.queue_name,
-        "blocks": blocks,
+        "blocks": [*blocks, *_other_queues_notices(page, context)],
         "is_available": is_available,
         "menu_label": label,
         "tabs": _queue_tabs(page, context),
@@ -155,6 +160,21 @@ def _get_blocks(page: Page, context: PageContext) -> tuple[Sequence[Block], bool
         )
         return [notice], False
     return [*_partial_notices(context), *blocks], True
+
+
+def _other_queues_notices(page: str, context: PageContext) -> Iterator[Notice]:
+    """Yield links to the same page of the other queues, unless the page covers them itself."""
+    others = get_other_queues(context.queue_name)
+    if not others or page in _PAGES_WITHOUT_QUEUE_LINKS:
+        return
+    required = PAGES[page].required_param
+    params = {required: context.params[required]} if required else {}
+    links = [
+        Cell(_("Check %s") % name, link=context.for_queue(name).url(page, **params))
+        for name in others
+    ]
+    text = _("This page only covers queue “%s”.") % context.queue_name
+    yield Notice(text=text, links=links, style="quiet")
 
 
 def _partial_notices(context: PageContext) -> Iterator[Notice]:

@@ -37,6 +37,18 @@ class Form:
         return self.action.rstrip("/").rpartition("/")[2]
 
 
+@dataclass
+class Step:
+    """A step on a group's page. `actions` has the names of its forms' actions."""
+
+    call: str = ""
+    status: str = ""
+    facts: str = ""
+    error: str = ""
+    is_folded: bool = False
+    actions: list[str] = field(default_factory=list)
+
+
 class Page(HTMLParser):
     """A parsed admin page."""
 
@@ -49,6 +61,8 @@ class Page(HTMLParser):
         self.captions: dict[str, str] = {}
         self.counters: dict[str, str] = {}
         self.forms: list[Form] = []
+        self.steps: list[Step] = []
+        self.notices: list[str] = []
         self.texts: dict[str, str] = {}
         self.inline: list[str] = []
         self._open: list[str] = []
@@ -59,6 +73,7 @@ class Page(HTMLParser):
         self._title = ""
         self._label = ""
         self._in_foot = False
+        self._classes: list[list[str]] = []  # Those of each tag in `_open`.
         self.feed(self.html)
         self.close()
 
@@ -90,6 +105,8 @@ class Page(HTMLParser):
         self.tags.append((tag, attributes))
         if tag not in VOID_TAGS:
             self._open.append(tag)
+            self._classes.append((attributes.get("class") or "").split())
+            self._start_component(tag, attributes)
         if tag == "section":
             self._sections.append(attributes.get("id") or "")
             self.texts[self._section] = ""
@@ -114,6 +131,7 @@ class Page(HTMLParser):
         if tag in self._open:
             while self._open.pop() != tag:
                 pass
+            del self._classes[len(self._open) :]
         if tag == "section":
             self._sections.pop()
         elif tag == "tfoot":
@@ -137,10 +155,31 @@ class Page(HTMLParser):
             self.texts[self._section] += data
         if self._text is not None:
             self._text += data
+        if data.strip():
+            self._add_component_text(data.strip())
         if self._open and self._open[-1] in ("script", "style") and data.strip():
             self.inline.append(data)
         if self._open and self._open[-1] == "button" and "form" in self._open:
             self.forms[-1].button += data.strip()
+
+    def _is_in(self, name: str) -> bool:
+        return any(name in classes for classes in self._classes)
+
+    def _start_component(self, tag: str, attributes: Attributes) -> None:
+        if "step" in self._classes[-1]:
+            self.steps.append(Step(is_folded=self._is_in("fold")))
+        elif "notice" in self._classes[-1]:
+            self.notices.append("")
+        elif tag == "form" and self._is_in("step"):
+            self.steps[-1].actions.append(Form(attributes.get("action") or "", "", "").name())
+
+    def _add_component_text(self, text: str) -> None:
+        if self._is_in("notice") and not self._is_in("controls"):
+            self.notices[-1] = f"{self.notices[-1]} {text}".lstrip()
+        for name in ("call", "status", "facts", "error"):
+            if self._is_in(f"step-{name}"):
+                step = self.steps[-1]
+                setattr(step, name, f"{getattr(step, name)} {text}".lstrip())
 
     def _end_row(self, cells: list[Cell]) -> None:
         if "thead" in self._open:

@@ -442,7 +442,10 @@ def test_page_of_concurrent_group_shows_the_halted_message(
 
     page = get_page(admin_client, admin_url("group"), group="wide")
 
-    assert "Last error: boom" in page.html
+    assert [(step.status, step.error) for step in page.steps if step.actions] == [
+        ("halted", "boom")
+    ]
+    assert sorted(step.status for step in page.steps) == ["halted", "running", "waiting"]
     assert "line 7" in page.texts["traceback"]
     assert "payload-1" in page.texts["payload"]
     skip = page.action("skip", "wide")

@@ -115,7 +115,7 @@ def test_reasons_that_cannot_contain_exception_text_stay_visible(show_errors, vi
     get_queue().pause("parked", "waiting for the bank")
 
     assert "waiting for the bank" in get_group_page(viewer, group="parked")
-    assert "(invalid payload)" in get_group_page(viewer, group="bare")
+    assert "invalid payload" in get_group_page(viewer, group="bare")
 
 
 def test_audit_log_hides_only_bulk_actions_whose_filter_has_text(show_errors, viewer):

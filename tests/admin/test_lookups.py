@@ -43,8 +43,9 @@ def test_lookups_cover_outbox_scheduled_messages_dead_letters_and_history(
     search_page = get_page(viewer, admin_url("find"), text="oRDER-1")
 
     for source in ("outbox", "scheduled", "dead", "history"):
-        for table in (group_page.tables[source], search_page.tables[f"{source}-default"]):
-            assert [row["Group"].text for row in table] == [GROUP]
+        assert [row["Group"].text for row in search_page.tables[f"{source}-default"]] == [GROUP]
+    statuses = [step.status for step in group_page.steps]
+    assert statuses == ["succeeded", "failed", "in the outbox", "scheduled"]
     for page in (group_page, search_page):
         assert "goes back" in page.html
         assert "incomplete" not in page.html

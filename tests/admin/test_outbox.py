@@ -47,7 +47,7 @@ def test_rows_show_their_redacted_payloads(
         run_cli("outbox", "--payloads").stdout,
         run_cli("outbox-delete", row["id"]).stderr,
         get_page(trusted, admin_url("outbox")).texts["rejected"],
-        get_page(trusted, admin_url("group"), group="a").texts["outbox"],
+        get_page(trusted, admin_url("group"), group="a").texts["steps"],
         get_page(trusted, admin_url("message"), id=row["id"]).texts["payload"],
     ):
         assert ("Zoë" in text, "4242-" in text) == (True, False)

@@ -47,12 +47,11 @@ def test_group_page_shows_halt_reason(admin_client: Client, halted: str) -> None
 
     page = get_page(admin_client, link)
 
-    notices = page.html.partition('class="buttons')[0]
-    assert "no attempts left" in notices
-    assert "ValueError: no rate" in notices
+    assert "no attempts left" in page.steps[0].facts
+    assert "ValueError: no rate" in page.steps[0].error
     assert '"card": "4111"' in page.texts["payload"]
     assert "line 17\nValueError: no rate\\x1b[0m" in page.texts["traceback"]
-    assert [row["Call"].text.split()[0] for row in page.tables["messages"]] == ["orders.paid"] * 3
+    assert [step.call.split()[0] for step in page.steps] == ["orders.paid"] * 3
     assert "<script>" not in page.html
 
 
@@ -229,8 +228,8 @@ def test_payload_previews_honour_permissions_and_redaction(
     admin_client: Client, viewer: Client, halted: str, settings: Any
 ) -> None:
     def get_previews(client: Client) -> list[str]:
-        rows = get_page(client, admin_url("group"), group=halted).tables["messages"]
-        return [row["Call"].text.partition(" ")[2] for row in rows]
+        steps = get_page(client, admin_url("group"), group=halted).steps
+        return [step.call.partition(" ")[2] for step in steps]
 
     assert get_previews(admin_client)[2] == '{"n": 2, "card": "4111"}'
     assert get_previews(viewer) == [""] * 3

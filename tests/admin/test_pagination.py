@@ -34,7 +34,6 @@ def get_links(page: Page, param: str) -> list[str]:
 @pytest.mark.parametrize(
     ("name", "table", "param"),
     [
-        ("group", "messages", "start"),
         ("scheduled", "scheduled", "start"),
         ("errors", "errors", "start"),
         ("outbox", "waiting", "waiting"),
@@ -77,7 +76,7 @@ def test_audit_log_says_when_it_is_truncated(
 
 @pytest.mark.usefixtures("shard")
 def test_unknown_format_parameter_falls_back_to_html(viewer: Client) -> None:
-    assert "details" in get_page(viewer, admin_url("group"), group="order", format="csv").texts
+    assert "steps" in get_page(viewer, admin_url("group"), group="order", format="csv").texts
 
 
 @pytest.mark.usefixtures("busy_shard")

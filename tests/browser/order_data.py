@@ -1,4 +1,4 @@
-"""Seed the test site with a declined charge, and a halted one that a shipment waits for."""
+"""Seed the test site with a declined charge, and a halted one between two shipments."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ if __name__ == "__main__":
     call_command("migrate", run_syncdb=True, verbosity=0)
     User.objects.create_superuser("root", password="root")
     charge.enqueue(1)
+    ship.enqueue(17)
     charge.enqueue(17)
     ship.enqueue(17)
     call_command("run_group_workers", "default", "--burst")

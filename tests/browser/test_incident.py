@@ -67,7 +67,7 @@ def test_confirmation_does_not_change_the_table(sign_in: SignIn) -> None:
 def test_short_message_id_is_copied_in_full(sign_in: SignIn) -> None:
     page = sign_in("root")
     page.goto(page.url + "group/?group=order-5")
-    cell = page.locator("#messages .message-id").first
+    cell = page.locator("#steps .message-id").first
     message_id = cell.get_attribute("title")
 
     cell.get_by_role("button").click()

@@ -29,13 +29,13 @@ CONTENT = {
     "outbox": ("#rejected td", "#waiting td"),
     "workers": ("#workers .sample", "#calls"),
     "find": ("#groups-default td", "#history-default td"),
-    "group": ("#messages td", "#traceback"),
+    "group": ("#steps .step-halted", "#traceback"),
     "edit": ("textarea",),
     "topic": ("#periods td", ".graph", "#errors td"),
     "message": ("#payload", "#traceback"),
     "errors": ("#errors td", "#failures td"),
     "run": ("#arguments", "#traceback-1", "#payload summary"),
-    "long name": ("#details",),
+    "long name": (".headline",),
 }
 # The width of a duration depends on how long the site has been running.
 WIDEN_DURATIONS = r"""cells => cells.filter(cell => /^[\d.]+ (s|min|h|d)\b/.test(cell.textContent))

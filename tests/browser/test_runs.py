@@ -29,7 +29,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
 def test_hung_task_is_cancelled_and_released(sign_in: SignIn) -> None:
     page = sign_in("root")
     page.goto(page.url + "group/?queue=default&group=export:7")
-    page.locator("#messages").get_by_role("link", name="export_orders(7)").click()
+    page.locator("#steps").get_by_role("link", name="export_orders(7)").click()
     expect(page.get_by_text("The task is running.")).to_be_visible()
 
     page.get_by_role("button", name="Cancel message").click()

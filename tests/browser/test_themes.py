@@ -29,6 +29,7 @@ FIND_OBSTRUCTED = """buttons => buttons.filter(button => {
     return hits.some(hit => hit !== button) || button.scrollWidth > button.clientWidth + 1;
 }).map(button => button.textContent)"""
 GET_COLOR = "element => getComputedStyle(element).color"
+GET_BACKGROUND = "element => getComputedStyle(element).backgroundColor"
 # Return whether the first character of an element's text is drawn to the left of its last.
 IS_LEFT_TO_RIGHT = """element => {
     const text = document.createTreeWalker(element, NodeFilter.SHOW_TEXT).nextNode();
@@ -103,6 +104,24 @@ def test_theme_shows_the_heading_and_each_button_gets_its_click(
     expect(page.get_by_text("Queued group order-17 for a retry.")).to_have_count(2)
 
 
+@pytest.mark.parametrize("site", ["SHOP_THEME=unfold"], indirect=True)
+def test_order_fits_on_a_laptop_and_dialogs_follow_the_dark_mode(
+    site: Site, sign_in: SignIn
+) -> None:
+    page = sign_in("root")
+    page.set_viewport_size({"width": 1366, "height": 650})  # 768 less the browser's toolbars.
+    page.emulate_media(color_scheme="dark")
+
+    open_page(page, site, PAGES["Group order-17"])
+
+    expect(page.locator("#steps")).to_be_in_viewport(ratio=1)
+    expect(page.locator("#content-main .primary")).to_have_text(["Retry now"])
+    page.get_by_role("button", name="Set rate").click()
+    background = page.locator("body").evaluate(GET_BACKGROUND)
+    for selector in (":popover-open", ":popover-open [name=rate]", ".search [name=text]"):
+        assert page.locator(selector).evaluate(GET_BACKGROUND) == background, selector
+
+
 @pytest.mark.parametrize("site", ["SHOP_LANGUAGE=ar"], indirect=True)
 def test_untranslated_text_keeps_its_order_in_a_right_to_left_language(
     site: Site, sign_in: SignIn
@@ -111,7 +130,8 @@ def test_untranslated_text_keeps_its_order_in_a_right_to_left_language(
 
     open_page(page, site, PAGES["Group order-17"])
     assert page.locator("html").get_attribute("dir") == "rtl"
-    for selector in ("#traceback pre", "#messages .note"):
+    page.locator("#traceback summary").click()
+    for selector in ("#traceback pre", "#steps .note"):
         assert page.locator(selector).evaluate(IS_LEFT_TO_RIGHT), selector
 
     open_page(page, site, PAGES[f"Task {CHARGE}"])

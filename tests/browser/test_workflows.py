@@ -40,8 +40,9 @@ def test_find_and_retry_halted_group(root: Page, own_site: Site) -> None:
     search(root, "order-of-smith")
     root.get_by_role("link", name="order-of-Smith", exact=True).click()
 
-    expect(root.get_by_role("alert").first).to_contain_text("no attempts left")
-    expect(root.get_by_text("Last error: ValueError: order of-Smith has no VAT")).to_be_visible()
+    expect(root.get_by_role("alert").first).to_contain_text("failed, so this group is halted")
+    expect(root.locator(".step-halted")).to_contain_text("no attempts left")
+    expect(root.locator(".step-error")).to_contain_text("ValueError: order of-Smith has no VAT")
     expect(root.locator("#payload")).to_contain_text('"vat": "1"')
     expect(root.locator("#traceback")).to_contain_text("in invoice")
     root.get_by_role("button", name="Retry group order-of-Smith now").click()
@@ -230,5 +231,5 @@ def test_support_user_is_read_only(sign_in: SignIn) -> None:
     search(support, "partner-7")
     support.get_by_role("link", name="partner-7", exact=True).click()
 
-    expect(support.locator("#payload")).to_contain_text("hidden")
+    expect(support.locator(".step-call")).to_have_text(["stock.sync"] * 2)  # Without payloads.
     assert support.locator("#groupqueue-live form[method=post]").count() == 0

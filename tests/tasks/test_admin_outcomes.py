@@ -155,10 +155,11 @@ def test_lists_say_why_runs_were_declined(
     run_until_empty(raise_errors=False)
     client = sign_in("view_groupqueue")
 
-    for name, table in (("runs", "runs"), ("topic", "runs"), ("group", "history")):
+    for name in ("runs", "topic", "group"):
         page = get_page(client, admin_url(name), topic=CHARGE, group="order--1")
-        [row] = page.tables[table]
-        assert row["Call"].text.endswith(reason)
+        texts = [row["Call"].text for row in page.tables.get("runs", [])]
+        [text] = texts or [step.error for step in page.steps]
+        assert text.endswith(reason)
         assert ("seat 4" in page.html) is (show_errors is True)
 
     run_cli("drop-results", "--older-than", "0", "--yes")

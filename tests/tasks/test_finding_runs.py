@@ -184,7 +184,7 @@ def test_rows_show_calls_subject_to_redaction(
     page = get_page(admin_client, admin_url("group"), group="g")
     search = get_page(admin_client, admin_url("find"), text=message_id[-8:])
 
-    call, other = column(page.tables["messages"], "Call")
+    call, other = (step.call for step in page.steps)
     assert column(search.tables["messages-default"], "Call") == [call]
     assert call.startswith(expected)
     assert "b(" not in other

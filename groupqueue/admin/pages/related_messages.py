@@ -1,4 +1,4 @@
-"""Tables of the outbox, scheduled, dead and finished messages of a group or search."""
+"""Tables of the outbox, scheduled, dead and finished messages that a search finds."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from django.utils.translation import gettext as _
 
 from groupqueue import conf
 from groupqueue.admin import formatting
-from groupqueue.admin.components import Column, Notice, Row, Table, numeric
+from groupqueue.admin.components import Column, Row, Table, numeric
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.pages.dead_letters import dead_letters_table
 from groupqueue.admin.pages.outbox import read_row_contents
 from groupqueue.admin.pages.scheduled import scheduled_table
-from groupqueue.admin.payload_display import bare_call_cell, call_cell
+from groupqueue.admin.payload_display import bare_call_cell, call_cell, can_see_arguments
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.codec import Content
 from groupqueue.core.inspection.declined_runs import read_declined
@@ -22,6 +22,7 @@ from groupqueue.core.message_history import History, HistoryEntry
 from groupqueue.outbox.row_inspector import OutboxRow, OutboxUnavailable
 from groupqueue.reports.glossary import OUTCOMES, STATUSES
 from groupqueue.reports.inactive_messages import RelatedMessages
+from groupqueue.reports.runs import Run, read_runs
 
 
 def related_tables(related: RelatedMessages, context: PageContext) -> Iterator[Table]:
@@ -45,16 +46,6 @@ def describe_incomplete(related: RelatedMessages) -> str:
         "history": _("history"),
     }
     return ", ".join(labels[source] for source in related.incomplete)
-
-
-def incomplete_notice(related: RelatedMessages, context: PageContext) -> Iterator[Notice]:
-    """Yield a notice if some message sources were only partly scanned."""
-    if sources := describe_incomplete(related):
-        text = _(
-            "The scan of queue %(queue)s was incomplete. There may be more messages in:"
-            " %(sources)s."
-        )
-        yield Notice(text=text % {"queue": context.queue_name, "sources": sources}, style="quiet")
 
 
 def _outbox_table(rows: Sequence[OutboxRow], context: PageContext) -> Table:
@@ -97,6 +88,9 @@ def history_table(history: History, context: PageContext) -> Table:
         else _("No record of this group or id in the part of the history that was scanned.")
     )
     reasons = read_decline_reasons(history.entries, context)
+    runs = [Run(entry, None) for entry in history.entries]
+    if can_see_arguments(context):
+        runs = read_runs(context.queue, history.entries)
     return Table(
         id="history",
         caption=_("Finished messages"),
@@ -110,7 +104,7 @@ def history_table(history: History, context: PageContext) -> Table:
             numeric(_("Duration")),
             Column(_("Worker")),
         ),
-        rows=[_history_row(entry, reasons.get(entry, ""), context) for entry in history.entries],
+        rows=[_history_row(run, reasons.get(run.entry, ""), context) for run in runs],
         note=coverage_note if history.entries else "",
         empty=f"{missing} {coverage_note}",
     )
@@ -147,7 +141,8 @@ def status_cell(status: str) -> Cell:
     return Cell(str(STATUSES[status]))
 
 
-def _history_row(entry: HistoryEntry, reason: str, context: PageContext) -> Row:
+def _history_row(run: Run, reason: str, context: PageContext) -> Row:
+    entry = run.entry
     message_id = context.message_cell(entry.id, entry.group)
     cells = (
         formatting.timestamp(entry.finished_at),
@@ -159,5 +154,7 @@ def _history_row(entry: HistoryEntry, reason: str, context: PageContext) -> Row:
         formatting.plain(entry.worker),
     )
     call = bare_call_cell(entry.topic, entry.name, context, link=message_id.link)
+    if run.message and run.message.topic:
+        call = call_cell(run.message, context, link=message_id.link)
     remarks = [replace(formatting.long_text(reason), link=message_id.link)] if reason else []
     return Row(call, cells, samples=remarks)

@@ -30,7 +30,7 @@ from groupqueue.admin.pages.related_messages import (
     outcome_cell,
     read_decline_reasons,
 )
-from groupqueue.admin.payload_display import bare_call_cell, call_cell
+from groupqueue.admin.payload_display import bare_call_cell, call_cell, can_see_arguments
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.dead_letter_errors import find_dead_letters
 from groupqueue.core.inspection.history_scan import HistoryFilter
@@ -126,11 +126,6 @@ def _get_filter_params(context: PageContext) -> dict[str, str]:
     return get_nonblank(context.params, _FILTER_PARAMS)
 
 
-def _can_see_arguments(context: PageContext) -> bool:
-    config = conf.get_config(context.queue_name)
-    return context.permissions.see_payloads and bool(config.show_payloads)
-
-
 def _read_page(context: PageContext, topic: str) -> RunPage:
     params = _get_filter_params(context)
     # The matches and their excerpts would reveal the arguments.
@@ -149,7 +144,7 @@ def _read_page(context: PageContext, topic: str) -> RunPage:
         limit=TOPIC_PAGE_SIZE if topic else PAGE_SIZE,
         text=params.get("arguments", ""),
         cursor=context.params.get("cursor", ""),
-        with_arguments=_can_see_arguments(context),
+        with_arguments=can_see_arguments(context),
         max_calls=None if is_searching(context) else MAX_CALLS_PER_REFRESH,
     )
 
@@ -169,7 +164,7 @@ def _fields(context: PageContext, topic: str) -> Iterator[Field]:
     def field(name: str, label: str, kind: str = "text") -> Field:
         return Field(name=name, label=label, kind=kind, value=context.params.get(name, ""))
 
-    if _can_see_arguments(context):
+    if can_see_arguments(context):
         yield field("arguments", _("Arguments contain"))
     if topic:
         yield field("topic", "", "hidden")
@@ -201,7 +196,7 @@ def _row(run: Run, error: str, context: PageContext) -> Row:
     remarks = []
     if error:
         remarks.append(replace(formatting.long_text(error), link=link))
-    if run.has_expired_arguments and _can_see_arguments(context):
+    if run.has_expired_arguments and can_see_arguments(context):
         remarks.append(Cell(_("The arguments have expired."), link=link))
     is_shortened = call.text != call.title
     if run.excerpt and is_shortened:  # The text that matched the search may have been cut off.

@@ -173,6 +173,6 @@ function saveFocus() {
 function getKey(element) {
   const text = element.textContent.replace(/[\d\s.,+]/g, "");
   const label = element.id || element.href || element.value || text;
-  const row = element.closest("tr")?.firstElementChild.textContent;
+  const row = element.closest("tr, .step")?.querySelector("th, .step-call")?.textContent;
   return [element.closest("section")?.id, row, label].join("\n");
 }

@@ -1,0 +1,244 @@
+"""Read a group's steps in order: its finished, queued, unsent and delayed messages."""
+
+from __future__ import annotations
+
+import datetime
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+
+from groupqueue import conf
+from groupqueue.core import calls
+from groupqueue.core.codec import Content
+from groupqueue.core.inspection.dead_letters import DeadLetter
+from groupqueue.core.inspection.explanations import Explanation, decode_explanation
+from groupqueue.core.inspection.inactive_message_finder import Query
+from groupqueue.core.inspection.message_finder import find_in_group
+from groupqueue.core.inspection.message_status import read_queued_statuses
+from groupqueue.core.inspection.stored_messages import MessagePage, StoredMessage
+from groupqueue.core.message_history import HistoryEntry
+from groupqueue.core.messages import SUBGROUP_SEPARATOR
+from groupqueue.outbox.row_inspector import OutboxRow, OutboxUnavailable
+from groupqueue.queues import PartialQueue
+from groupqueue.reports.inactive_messages import RelatedMessages, find_related
+from groupqueue.reports.outbox_rows import read_contents
+from groupqueue.reports.runs import read_runs
+
+STEPS_PER_SOURCE = 20
+MAX_LOOKUP_CALLS = 30
+
+_DEAD_OUTCOMES = ("dead", "skipped")
+_STARTED_STATES = {"trying": "running", "retried": "retrying", "halted": "halted"}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Step:
+    """One of a group's messages, wherever it is stored."""
+
+    id: str
+    state: str
+    """An outcome in the history, or "running", "retrying", "halted", "waiting", "scheduled",
+    "outbox" or "rejected"."""
+    topic: str
+    name: str
+    message: StoredMessage | Content | None
+    """The unredacted message, if it is still stored."""
+    at: datetime.datetime
+    """When the step finished, is due or else was published."""
+    error: str = ""
+    entry: HistoryEntry | None = None
+    letter: DeadLetter | None = None
+
+    @property
+    def is_follower(self) -> bool:
+        """Whether the step was dead-lettered only because an earlier one failed."""
+        return self.letter is not None and self.letter.reason == "group"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Story:
+    """A group's state and steps. Each sequence of steps is in running order."""
+
+    explanation: Explanation
+    failing: Explanation
+    """The details of a concurrent group's first halted message, or else `explanation`."""
+    start: int
+    page: MessagePage
+    related: RelatedMessages
+    finished: Sequence[Step]
+    current: Step | None
+    """The halted step, or else the first in the group, even if `page` doesn't include it. None for
+    a concurrent group that has started steps, unless one of them is halted."""
+    queued: Sequence[Step]
+    """The steps on `page`."""
+    upcoming: Sequence[Step]
+    """The steps that have yet to join the group: those in the outbox, then the delayed ones."""
+
+    @property
+    def undone(self) -> list[Step]:
+        """The steps that are dead letters. Those that failed come before their followers."""
+        return sorted((step for step in self.finished if step.letter), key=lambda s: s.is_follower)
+
+
+def read_story(queue: PartialQueue, group: str, *, start: int, with_arguments: bool) -> Story:
+    """Read a group's story. The cost doesn't depend on the group's length.
+
+    Args:
+        queue: The queue.
+        group: Name of the group.
+        start: The position of the first queued step to read.
+        with_arguments: Whether to read the messages of finished tasks.
+    """
+    explanation = queue.explain(group)
+    page = queue.peek(group, start=start, limit=STEPS_PER_SOURCE)
+    related = find_group_messages(queue, group)
+    failing = _explain_halted_message(queue, group, explanation) or explanation
+    steps = {message.id: _waiting_step(message) for message in page.messages}
+    is_running_concurrently = explanation.group.started and not explanation.halted_id
+    current_id = "" if is_running_concurrently else failing.group.head_id
+    if explanation.group.started:
+        started = list(steps.values())[: max(0, explanation.group.started - start)]
+        steps |= {step.id: step for step in _add_statuses(queue, group, started)}
+    current = steps.get(current_id) or _read_step(queue, group, current_id)
+    if current:
+        current = steps[current_id] = _add_head_state(current, failing)
+    # A message that has been redriven, or that moved between these reads, is listed only once.
+    finished = _read_finished(queue, related, with_arguments=with_arguments)
+    upcoming = {step.id: step for step in _read_upcoming(queue.name, related)}
+    return Story(
+        explanation=explanation,
+        failing=failing,
+        start=start,
+        page=page,
+        related=related,
+        finished=[step for step in finished if step.id not in steps],
+        current=current,
+        queued=[steps[message.id] for message in page.messages],
+        upcoming=[step for step in upcoming.values() if step.id not in steps],
+    )
+
+
+def find_group_messages(queue: PartialQueue, group: str) -> RelatedMessages:
+    """Find the group's messages in the outbox, the schedule, the dead letters and the history."""
+    return find_related(queue, Query(group, STEPS_PER_SOURCE, max_calls=MAX_LOOKUP_CALLS))
+
+
+def _explain_halted_message(
+    queue: PartialQueue, group: str, explanation: Explanation
+) -> Explanation | None:
+    """Return the details of a concurrent group's first halted message, or None if it has none.
+
+    This takes a separate call, because the error is stored with the message, not with the group.
+    """
+    if not (explanation.group.halted and explanation.halted_id):
+        return None
+    subgroup = group + SUBGROUP_SEPARATOR.decode(errors="surrogateescape") + explanation.halted_id
+    return queue.run(
+        queue.shards.run_for_group(
+            group, lambda prefix: calls.inspection.explain(prefix, subgroup, decode_explanation)
+        )
+    )
+
+
+def _stored_step(message: StoredMessage, state: str, at: datetime.datetime) -> Step:
+    return Step(
+        id=message.id, state=state, topic=message.topic, name=message.name, message=message, at=at
+    )
+
+
+def _waiting_step(message: StoredMessage) -> Step:
+    return _stored_step(message, "waiting", message.published_at)
+
+
+def _read_step(queue: PartialQueue, group: str, message_id: str) -> Step | None:
+    """Read a step that isn't on the page. Return None if it has just finished."""
+    if not message_id.isalnum():  # There is no such step, or its id is corrupt.
+        return None
+    codec = conf.get_config(queue.name).codec
+    read = partial(find_in_group, codec=codec, group=group, message_id=message_id, max_calls=1)
+    message = queue.run(queue.shards.run_for_group(group, read)).message
+    return _waiting_step(message) if message else None
+
+
+def _add_head_state(step: Step, head: Explanation) -> Step:
+    view = head.group
+    if view.state == "scheduled" and view.due_at:
+        return replace(step, state="scheduled", at=view.due_at)
+    state = step.state
+    if view.state == "halted":
+        state = "halted"
+    elif view.token:
+        state = "running"
+    elif view.failures:
+        state = "retrying"
+    return replace(step, state=state, error=view.last_error)
+
+
+def _add_statuses(queue: PartialQueue, group: str, started: Sequence[Step]) -> Iterator[Step]:
+    """Yield a concurrent group's started steps, each with its own state and error."""
+    steps = [step for step in started if step.id.isalnum()]
+    read = partial(read_queued_statuses, messages=[(group, step.id) for step in steps])
+    statuses = queue.run(queue.shards.run_for_group(group, read)) if steps else []
+    for step, status in zip(steps, statuses, strict=True):
+        yield replace(step, state=_STARTED_STATES.get(status.state, "waiting"), error=status.error)
+
+
+def _read_finished(
+    queue: PartialQueue, related: RelatedMessages, *, with_arguments: bool
+) -> list[Step]:
+    """Return the history's entries and the dead letters, oldest first, and one for each message."""
+    letters = {letter.message.id: letter for letter in reversed(related.dead_letters)}
+    latest: dict[str, HistoryEntry] = {}
+    for entry in related.history.entries if related.history else ():
+        latest.setdefault(entry.id, entry)
+    entries = list(reversed(latest.values()))
+    runs = read_runs(queue, entries) if with_arguments else []
+    messages = {run.entry.id: run.message for run in runs}
+    recorded = []
+    for entry in entries:
+        if entry.outcome in _DEAD_OUTCOMES and entry.id in letters:
+            step = _dead_step(letters.pop(entry.id))
+            recorded.append(replace(step, at=entry.finished_at, entry=entry))
+        else:
+            recorded.append(_history_step(entry, messages.get(entry.id)))
+    # The sort is stable, which keeps the order of steps that ended in the same millisecond.
+    return sorted([*map(_dead_step, letters.values()), *recorded], key=lambda step: step.at)
+
+
+def _history_step(entry: HistoryEntry, message: StoredMessage | None) -> Step:
+    return Step(
+        id=entry.id,
+        state=entry.outcome,
+        topic=entry.topic,
+        name=entry.name,
+        message=message if message and message.topic else None,
+        at=entry.finished_at,
+        entry=entry,
+    )
+
+
+def _dead_step(letter: DeadLetter) -> Step:
+    state = "skipped" if letter.reason == "skipped" else "dead"
+    step = _stored_step(letter.message, state, letter.died_at)
+    return replace(step, error=letter.error, letter=letter)
+
+
+def _read_upcoming(queue: str, related: RelatedMessages) -> Iterator[Step]:
+    contents: Mapping[OutboxRow, Content] = {}
+    with suppress(OutboxUnavailable):  # The rows can be listed without their contents.
+        contents = read_contents(queue, related.outbox)
+    for row in related.outbox:
+        content = contents.get(row)
+        yield Step(
+            id=row.id,
+            state="rejected" if row.rejection else "outbox",
+            topic=row.topic,
+            name=row.topic,
+            message=content if content and content.topic else None,
+            at=row.published_at,
+            error=row.rejection,
+        )
+    for item in related.scheduled:
+        if item.message:  # A holding message is stored in its group instead.
+            yield _stored_step(item.message, "scheduled", item.due_at)

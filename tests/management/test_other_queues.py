@@ -1,0 +1,135 @@
+"""Tests that no subcommand or page gives an all-clear for a queue that it didn't read."""
+
+from __future__ import annotations
+
+import shlex
+from typing import Any
+
+import pytest
+from django.test import Client
+
+from groupqueue import get_queue, publish
+from groupqueue.core.calls import Settlement
+from groupqueue.management import other_queues
+from groupqueue.management.commands.group_queues import SUBCOMMANDS
+from groupqueue.transport.connections import get_transport
+from support.servers import free_port
+from tests.admin.conftest import admin_url, get_page
+from tests.management.conftest import CommandResult, QueueHelper, run_cli
+from tests.table_rows import row
+
+pytestmark = [pytest.mark.slow, pytest.mark.django_db]
+
+GROUP = "user:ada o'hara"
+
+
+@pytest.fixture
+def halted_id(helper: QueueHelper, settings: Any) -> str:
+    """The id of a halted message in the queue "mail". The default queue is empty."""
+    default = settings.GROUPQUEUE["default"]
+    settings.GROUPQUEUE = {"default": default, "mail": {"CONNECTION": default["CONNECTION"]}}
+    message_id = publish("note", "needle", group=GROUP, queue="mail", on_commit=False)
+    lease = get_transport("mail").claim("worker-1", 60)
+    assert lease is not None
+    get_transport("mail").settle(Settlement.halt(lease, "max_attempts", "OSError: boom"))
+    return message_id
+
+
+def add_unreachable_queue(settings: Any) -> None:
+    connection = f"redis://127.0.0.1:{free_port()}/0"
+    settings.GROUPQUEUE = settings.GROUPQUEUE | {"far": {"CONNECTION": connection}}
+
+
+def get_suggestion(result: CommandResult, queue: str) -> list[str]:
+    lines = f"{result.stdout}\n{result.error}".splitlines()
+    [line] = [line for line in lines if f"--queue={queue}" in line]
+    return shlex.split(line.partition(" group_queues ")[2])
+
+
+def test_suggested_command_finds_the_halted_group(halted_id: str) -> None:
+    for code, *arguments in (
+        (0, "stats"),
+        (0, "watch", "--count", "1"),
+        (0, "errors"),
+        (0, "errors", "--queue", "default"),
+        (0, "groups"),
+        (1, "explain", GROUP),
+        (1, "retry", GROUP),
+        (1, "resume", GROUP),
+        (1, "find", "ada"),
+        (1, "find", "needle", "--payloads"),
+        (1, "message", halted_id),
+        (1, "cancel", halted_id, "--yes"),
+        (0, "pause", GROUP),
+    ):
+        with row(*arguments):
+            result = run_cli(*arguments)
+            followed = run_cli(*get_suggestion(result, "mail"))
+
+            assert (result.code, followed.code) == (code, 0)
+            assert "user:ada" in followed.stdout
+    assert get_queue("mail").explain(GROUP).state == "halted"
+
+
+@pytest.mark.usefixtures("halted_id")
+def test_output_says_what_the_other_queue_holds() -> None:
+    assert "In queue mail, this group is halted." in run_cli("explain", GROUP).stdout
+    assert "Queue mail: 0 running, 0 waiting, 0 retrying, 1 blocked" in run_cli("errors").stdout
+    assert "mail" not in run_cli("explain", "unknown").stdout
+
+    queue = get_queue("mail")
+    queue.skip(GROUP, queue.explain(GROUP).halted_id)
+
+    assert "In queue mail, this group has dead letters." in run_cli("explain", GROUP).stdout
+    assert "1 dead letter." in run_cli("dead").stdout
+
+
+@pytest.mark.usefixtures("halted_id")
+def test_unreachable_queue_is_named_and_changes_no_exit_code(settings: Any) -> None:
+    add_unreachable_queue(settings)
+
+    for code, *arguments in ((0, "stats", "--max-halted", "0"), (1, "explain", GROUP)):
+        result = run_cli(*arguments)
+
+        assert result.code == code
+        assert "Queue far couldn't be read" in result.stdout
+        assert get_suggestion(result, "far")[0] == get_suggestion(result, "mail")[0] == arguments[0]
+
+
+@pytest.mark.usefixtures("halted_id")
+def test_json_describes_only_the_selected_queue() -> None:
+    stats, explained = run_cli("stats", "--json"), run_cli("explain", GROUP, "--json")
+
+    assert (stats.document["halted"], stats.stderr, stats.error) == (0, "", "")
+    assert explained.document["state"] == "empty"
+    assert get_suggestion(explained, "mail") == ["explain", "--queue=mail", GROUP]
+
+
+@pytest.mark.usefixtures("helper")
+def test_single_queue_needs_no_note() -> None:
+    assert run_cli("errors").stdout == "no errors\n"
+
+
+def test_every_subcommand_that_looks_for_something_points_to_other_queues() -> None:
+    covered = {*other_queues._SUMMARIES, *other_queues._GROUP_READERS, *other_queues._READERS}
+    maintenance = {"publish", "stop", "relay", "kept-rows", "reshard", "drop-results"}
+
+    assert set(SUBCOMMANDS) - covered == maintenance
+
+
+@pytest.mark.usefixtures("halted_id")
+def test_admin_pages_link_to_the_other_queues(admin_client: Client, settings: Any) -> None:
+    add_unreachable_queue(settings)
+
+    for name in ("now", "errors", "groups", "dead", "scheduled", "runs", "topic", "group"):
+        page = get_page(admin_client, admin_url(name), group=GROUP, topic="note")
+        links = [
+            tag["href"] or "" for _, tag in page.tags if "link-button" in (tag.get("class") or "")
+        ]
+
+        for queue in ("mail", "far"):
+            assert any(f"?queue={queue}" in link for link in links), name
+    assert page.notices[1:] == [
+        "In queue mail, this group is halted.",
+        "Queue far couldn't be read, and may have this group.",
+    ]
