@@ -14,6 +14,8 @@ from proof.violations import Findings, format_group
 WAITING, SCHEDULED, DEAD, DONE, LOST = "waiting", "scheduled", "dead", "done", "lost"
 CLOCK_TOLERANCE_US = 1_000_000
 """Tolerance for the expiry of dedup keys, because server clocks may differ."""
+MAX_REDRIVE_DEPTH = 1000
+"""How many waiting messages a redrive compares its dead letters with."""
 
 
 @dataclass(slots=True, eq=False)
@@ -43,6 +45,12 @@ class MessageStates:
         """Message ids by dead letter entry id."""
         self.pending_dead_letters: dict[bytes, set[str]] = {}
         """Messages to be dead-lettered because the first message in their group failed."""
+        self.failed_heads: dict[bytes, str] = {}
+        """The id of that first message."""
+        self.dead_orders: dict[str, tuple[int, int]] = {}
+        """Sorts messages by when they were first dead-lettered, or else after a tail redrive."""
+        self.front_redriven: set[str] = set()
+        """Ids of the messages whose last redrive was to the front."""
         self.keys: dict[bytes, tuple[str, int]] = {}
         """The message id and expiry time of each dedup key."""
 
@@ -94,6 +102,8 @@ class TransitionChecker:
                 self._report("I1", f"message {message_id} is {state} but still queued")
         for message_id, dead_letter in changes.dead_letters.items():
             states.dead_letters[dead_letter.entry] = message_id
+            if message_id not in states.front_redriven:
+                states.dead_orders[message_id] = _parse_entry_id(dead_letter.entry)
             if message_id not in removed or removed[message_id].element != dead_letter.element:
                 self._report("I1", f"message {message_id} was dead-lettered but not removed")
             elif dead_letter.group != split_subgroup(removed[message_id].group)[0]:
@@ -260,7 +270,7 @@ class TransitionChecker:
         held = self.states.leases.get_active(move.group, self.at_us)
         is_leased = held is not None and held.number != self.number and move.id in held.ids
         if self.script == "purge":  # A purge also deletes leased messages.
-            return "purged" if {parent, move.group} & set(self.args[1:]) else None
+            return "purged" if {parent, move.group} & set(self.args[2:]) else None
         if is_leased:
             return None
         if self.script in ("fetch", "claim"):
@@ -365,27 +375,45 @@ class TransitionChecker:
             if self.args[0] == b"front":
                 self._order_in_front(group, message_ids)
             else:
+                states.front_redriven.difference_update(message_ids)
                 for message_id in message_ids:
                     states.order.put_last(group, message_id)
 
     def _order_in_front(self, group: bytes, message_ids: list[str]) -> None:
         states, options = self.states, self._allowed_heads.get(group, [[]])
-        heads = states.lists.ids(group, max(map(len, options)) + len(message_ids))
-        matches = [
-            leased
-            for leased in options
-            if heads[: len(leased + message_ids)] == leased + message_ids
-        ]
+        states.front_redriven.update(message_ids)
+        heads = states.lists.ids(group, MAX_REDRIVE_DEPTH + len(message_ids))
+        waiting = [message_id for message_id in heads if message_id not in message_ids]
+        expected = [self._merge(leased, waiting, message_ids) for leased in options]
+        matches = [ids for ids in expected if heads[: len(ids)] == ids]
         if not matches:
             text = (
                 f"redriving {message_ids} to {format_group(group)} while {options[0]} were leased"
             )
             self._report("I3", f"{text} gave the wrong order: {heads}")
-        leased = (matches or options)[0]
-        states.order.put_first(group, leased + message_ids)
-        states.pending_dead_letters.pop(group, None)
-        if not leased:
+        first_ids = (matches or expected)[0]
+        states.order.put_first(group, first_ids)
+        if states.failed_heads.get(group) in message_ids:
+            states.pending_dead_letters.pop(group, None)
+        elif states.pending_dead_letters.get(group):
+            states.pending_dead_letters[group].update(message_ids)
+        if first_ids[0] in message_ids:
             states.leases.counts.pop(group, None)
+
+    def _merge(self, leased: list[str], waiting: list[str], redriven: list[str]) -> list[str]:
+        """Return how a group must start: each redriven message follows those that preceded it."""
+        orders = self.states.dead_orders
+        merged = leased + waiting[len(leased) :]
+        end = 0
+        for message_id in sorted(redriven, key=orders.__getitem__):
+            earlier = [
+                position
+                for position, other in enumerate(merged, 1)
+                if other in self.states.front_redriven and orders[other] < orders[message_id]
+            ]
+            end = max([*earlier, len(leased)]) + 1
+            merged.insert(end - 1, message_id)
+        return merged[:end]
 
     def _set_state(self, message_id: str, group: bytes, state: str) -> None:
         self.states.set_state(message_id, group, state, self.number)

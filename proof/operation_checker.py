@@ -152,7 +152,7 @@ class _Step:
 
     def _check_ended(self) -> None:
         """Check that a lease is no longer active after an accepted settlement or a purge."""
-        purged = self.args[1:] if self.script == "purge" else ()
+        purged = self.args[2:] if self.script == "purge" else ()
         for group in {*self.settled, *purged}:
             held = self.leases.current.get(group)
             if held and held.number != self.operation.number and held.is_active(self.at_us):
@@ -166,6 +166,8 @@ class _Step:
         parent, message_id = split_subgroup(group)
         waiting = self.states.lists.ids(parent, len(self.states.lists.groups.get(parent, ())))
         self.states.pending_dead_letters[parent] = set(waiting if message_id else waiting[done:])
+        for failed_id in self.states.lists.ids(group, done)[-1:]:
+            self.states.failed_heads[parent] = failed_id
 
     def _renew(self) -> None:
         if self.script != "renew":
@@ -301,7 +303,7 @@ class _Step:
         if self.script == "recover" and self.args[2] != b"0" and not self.operation.error:
             self.checker.abandoned_fetches[self.args[0]] = (int(self.args[2]), self.at_us)
         if self.script == "purge":
-            self._purge(set(self.args[1:]))
+            self._purge(set(self.args[2:]))
         if self.operation.status != b"ok":
             return
         holds = self.checker.holds

@@ -12,6 +12,7 @@ from groupqueue.core.operations.audit_log import Action, record_action
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.queues import Queue
+from groupqueue.reports.effects import Effect
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +101,22 @@ class ActionContext:
                 _("The change was made but not recorded in the audit log: %s") % error
             )
         return result
+
+
+def refuse_changed(effect: Effect, shown: str | None) -> ActionResult | None:
+    """Return a refusal, unless an action still has the effect whose summary the operator saw."""
+    if shown is None or effect.was_shown(shown):
+        return None
+    text = _(
+        "Nothing was changed, because the group is no longer as it was shown. Check what the"
+        " action would do now, and try again."
+    )
+    if replace(effect, undone=()).was_shown(shown):
+        text = _(
+            "Nothing was changed, because an earlier step of the group is a dead letter. To"
+            " continue without that step, try again."
+        )
+    return ActionResult("changed", text)
 
 
 def make_result(outcome: str, template: str, /, **data: Any) -> ActionResult:

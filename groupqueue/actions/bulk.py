@@ -90,6 +90,15 @@ def redrive(
     )
 
 
+def refuse_redrive() -> ActionResult:
+    """Return the result of a redrive whose preview is no longer the one that was confirmed."""
+    text = _(
+        "Nothing was redriven, because the dead letters are no longer as they were shown. Check"
+        " what the redrive would do now, and try again."
+    )
+    return ActionResult("changed", text, {"letters": 0})
+
+
 def drop(context: ActionContext, selection: DeadLetterFilter) -> ActionResult:
     """Delete dead letters."""
     return _process_dead_letters(context, "drop", selection, extra_data={})

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+from collections import Counter
 from dataclasses import replace
+from functools import partial
 
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
@@ -15,9 +17,13 @@ from groupqueue.core import calls
 from groupqueue.core.inspection.explanations import Explanation
 from groupqueue.core.inspection.inactive_message_finder import Query, look_up
 from groupqueue.core.message_validation import validate_group
+from groupqueue.core.operations.groups import purge_group
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox.backlog import Backlog, get_backlog
 from groupqueue.queues import Queue
+from groupqueue.queues.cancellation import CancelStatus, cancel_message
+
+_RUNNING = (CancelStatus.ASKED, CancelStatus.LEASED)
 
 
 def pause(context: ActionContext, group: str, note: str) -> ActionResult:
@@ -47,8 +53,11 @@ def resume(context: ActionContext, group: str) -> ActionResult:
     return context.record(result, group, count=1, message_ids=[halted_id])
 
 
-def retry(context: ActionContext, group: str) -> ActionResult:
-    """Immediately retry a group's first message if it is halted or waiting for a retry."""
+def retry(context: ActionContext, group: str, expected_id: str = "") -> ActionResult:
+    """Immediately retry a group's first message if it is halted or waiting for a retry.
+
+    With `expected_id`, do nothing unless that message is still the first.
+    """
     explanation = context.queue.explain(group)
     view = explanation.group
     # Find the id to report. If a concurrent group has started messages, the retry applies to them
@@ -57,8 +66,12 @@ def retry(context: ActionContext, group: str) -> ActionResult:
     message_id = explanation.halted_id
     if not message_id and retries_head:
         message_id = view.head_id
-    if not context.queue.retry(group):
-        text = _describe_not_retryable(context.queue.explain(group))
+    call = partial(calls.operations.retry, group=group, message_id=expected_id)
+    if not context.queue.run(context.queue.shards.run_for_group(group, call)):
+        explanation = context.queue.explain(group)
+        text = _describe_not_retryable(explanation)
+        if expected_id not in ("", explanation.group.head_id) and not explanation.group.started:
+            text = _("Nothing was retried: the first message in group %(group)s has changed.")
         return make_result("not retryable", text, group=group)
     result = make_result("ok", _("Queued group %(group)s for a retry."), group=group, id=message_id)
     if explanation.stopped_since:
@@ -120,7 +133,7 @@ def release(
 
 
 def purge(context: ActionContext, group: str, cutoff: str | None = None) -> ActionResult:
-    """Delete a group's messages, and warn if any messages remain.
+    """Delete a group's waiting messages, ask its running tasks to stop, and say what remains.
 
     `cutoff` limits the purge to the messages that the group had when the operator was asked to
     confirm it.
@@ -128,7 +141,7 @@ def purge(context: ActionContext, group: str, cutoff: str | None = None) -> Acti
     # Count the outbox rows first, because purging a full group allows them to be relayed.
     backlog = get_backlog(context.queue.name, group)
     has_scheduled = _has_scheduled_messages(context.queue, group)
-    count = context.queue.purge(group, cutoff=cutoff)
+    count, running = _delete_waiting(context.queue, validate_group(group), cutoff)
     config = get_config(context.queue.name)
     # A durable queue's purge also deletes outbox rows, unless MAX_GROUP_DEPTH is set. Count the
     # rows again, so that the warning leaves out the deleted rows.
@@ -136,14 +149,15 @@ def purge(context: ActionContext, group: str, cutoff: str | None = None) -> Acti
     if may_have_purged_rows and backlog and backlog.waiting:
         backlog = get_backlog(context.queue.name, group)
 
-    remaining = context.queue.peek(group, limit=1).depth if cutoff else 0
-    if remaining and not count:
+    depth = context.queue.peek(group, limit=1).depth if cutoff else 0
+    remaining = max(0, depth - running.total())
+    if remaining and not (count or running):
         text = _(
             "Nothing was deleted: group %(group)s has changed since you were asked to confirm. Try"
             " again. If the group is busy, pause it first."
         )
         return make_result("changed", text, group=group, messages=0)
-    result = _make_purge_result(group, count)
+    result = _make_purge_result(group, count, running)
     if remaining:
         result = result.with_warning(
             _("Only the messages that you confirmed were deleted. Messages kept: %d.") % remaining
@@ -156,16 +170,44 @@ def purge(context: ActionContext, group: str, cutoff: str | None = None) -> Acti
     return context.record(result, group, count=count)
 
 
-def _make_purge_result(group: str, count: int) -> ActionResult:
-    if not count:
-        text = _("Group %(group)s has no messages waiting.")
-        return make_result("empty", text, group=group, messages=0)
+def _delete_waiting(
+    queue: Queue, group: str, cutoff: str | None
+) -> tuple[int, Counter[CancelStatus]]:
+    """Return the number of messages deleted, and count the running ones by what became of them.
+
+    Unlike `Queue.purge()`, this leaves each running call its lease, so that no later message starts
+    beside it, and its result is stored.
+    """
+    kept_ids: set[str] = set()
+    flow = partial(purge_group, group=group, cutoff=cutoff, kept_ids=kept_ids)
+    count = queue.run(queue.shards.run_for_group(group, flow))
+    # From back to front, so that a lease that has just ended leaves no gap.
+    ids = sorted(kept_ids, reverse=True)
+    statuses = Counter(cancel_message(queue, key, group, is_task=False) for key in ids)
+    running = Counter({status: statuses[status] for status in _RUNNING if statuses[status]})
+    return count + statuses[CancelStatus.CANCELLED], running
+
+
+def _make_purge_result(group: str, count: int, running: Counter[CancelStatus]) -> ActionResult:
     text = ngettext(
         "Deleted %(messages)d message from group %(group)s.",
         "Deleted %(messages)d messages from group %(group)s.",
         count,
     )
-    return make_result("ok", text, group=group, messages=count)
+    if not count:
+        text = _("Group %(group)s has no messages waiting.")
+    has_changed = count or running[CancelStatus.ASKED]
+    result = make_result("ok" if has_changed else "empty", text, group=group, messages=count)
+    if asked := running[CancelStatus.ASKED]:
+        warning = _(
+            "Running tasks that were asked to stop: %d. They won't be retried, but may still take"
+            " effect."
+        )
+        result = result.with_warning(warning % asked)
+    if leased := running[CancelStatus.LEASED]:
+        warning = _("Messages left because a worker is handling them: %d. They may be retried.")
+        result = result.with_warning(warning % leased)
+    return result
 
 
 def _add_outbox_warnings(result: ActionResult, backlog: Backlog) -> ActionResult:

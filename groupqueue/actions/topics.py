@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime
 import sys
 
 from django.utils.translation import gettext as _
@@ -37,10 +38,18 @@ def resume(context: ActionContext, topic: str) -> ActionResult:
 
 
 def submit_job(
-    context: ActionContext, kind: JobKind, topic: str, *, per_second: float | None = None
+    context: ActionContext,
+    kind: JobKind,
+    topic: str,
+    *,
+    per_second: float | None = None,
+    until: datetime.datetime | None = None,
 ) -> ActionResult:
-    """Submit a bulk job that retries a topic's failing groups, or cancels its waiting messages."""
-    selection = HaltFilter(topic=validate_topic(topic))
+    """Submit a bulk job that retries a topic's failing groups, or cancels its waiting messages.
+
+    `until` limits a cancellation to the messages that existed when the operator was asked.
+    """
+    selection = HaltFilter(topic=validate_topic(topic), until=until)
     warning = _check_spelling(context.queue, topic)
     result = bulk.submit_job(context, kind, selection, per_second=per_second)
     return result.with_warning(warning) if warning else result

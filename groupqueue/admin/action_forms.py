@@ -23,13 +23,18 @@ from groupqueue.actions import (
     topics,
 )
 from groupqueue.actions.base import ActionContext, ActionResult
-from groupqueue.admin.filter_params import parse_dead_letter_filter, parse_halt_filter
+from groupqueue.admin.filter_params import parse_cutoff, parse_dead_letter_filter, parse_halt_filter
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.operations.bulk_jobs import JobKind
 from groupqueue.exceptions import InvalidArgument
+from groupqueue.queues import Queue
+from groupqueue.reports.effects import Effect, GroupEffects, read_arrival, read_removal
+from groupqueue.reports.message_details import MessageDetails, find_message
+from groupqueue.reports.redrives import read_preview
 
 MAX_INTEGER_DIGITS = 18
+MAX_LOOKUP_CALLS = 30
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +46,7 @@ class ActionForm:
     - `why`: The reason for the audit log.
     - `wanted`: A bulk job's filter, as a query string.
     - `request`: The button's `nonce`.
+    - `shown`: The summary of the effect that the page showed. Earlier releases' pages lack it.
     - `back`: The name of the page to return to. A message's page adds `back_id` and `back_group`.
 
     Buttons percent-encode names, because browsers alter control characters in form values.
@@ -67,6 +73,11 @@ class ActionForm:
     def message_id(self) -> str:
         """The id of the group's first message when the page was rendered."""
         return unquote(self.data.get("message", ""), errors="surrogateescape")
+
+    @property
+    def shown(self) -> str | None:
+        """The summary of the effect that the user has confirmed, if the page stated one."""
+        return self.data.get("shown")
 
     @property
     def token(self) -> int:
@@ -127,8 +138,8 @@ class AdminAction(NamedTuple):
     """Whether to show the page of the retried or new message after the action."""
     links_message: bool = True
     """Whether to link the id in the action's result to a message's page. False for a job's id."""
-    is_idempotent: bool = True
-    """Whether submitting the same form again is harmless. If not, the view rejects a repeat."""
+    read_effect: Callable[[Queue, ActionForm], Effect] | None = None
+    """Reads what the action would do now, to compare it with the form's `shown` field."""
 
 
 def _outdated_form() -> InvalidArgument:
@@ -174,18 +185,46 @@ def _reason_with_user(context: ActionContext) -> str:
 def _job_action(kind: JobKind) -> AdminAction:
     def submit(context: ActionContext, form: ActionForm) -> ActionResult:
         count = form.get_int("count") if form.get_text("count") else None
-        return bulk.submit_job(
-            context, kind, form.get_selection(kind), per_second=form.per_second, count=count
-        )
+        selection = form.get_selection(kind)
+        per_second = form.per_second
+        if kind == "redrive" and isinstance(selection, DeadLetterFilter) and form.shown:
+            preview = read_preview(context.queue, selection)
+            if not preview.was_shown(form.shown):
+                return bulk.refuse_redrive()
+        return bulk.submit_job(context, kind, selection, per_second=per_second, count=count)
 
-    return AdminAction(submit, "act_in_bulk", links_message=False, is_idempotent=False)
+    return AdminAction(submit, "act_in_bulk", links_message=False)
 
 
 def _topic_job_action(kind: JobKind) -> AdminAction:
     def submit(context: ActionContext, form: ActionForm) -> ActionResult:
-        return topics.submit_job(context, kind, form.topic, per_second=form.per_second)
+        before = form.get_text("before") if kind == "cancel" else ""
+        until = parse_cutoff(before) if before else None
+        return topics.submit_job(context, kind, form.topic, per_second=form.per_second, until=until)
 
-    return AdminAction(submit, "act_in_bulk", is_idempotent=False)
+    return AdminAction(submit, "act_in_bulk")
+
+
+def _read_start(queue: Queue, form: ActionForm) -> Effect:
+    return GroupEffects(queue, form.group).start()
+
+
+def _read_skip(queue: Queue, form: ActionForm) -> Effect:
+    return GroupEffects(queue, form.group).removal_of_first()
+
+
+def _read_cancellation(queue: Queue, form: ActionForm) -> Effect:
+    return read_removal(queue, _find_message(queue, form))
+
+
+def _read_arrival(queue: Queue, form: ActionForm) -> Effect:
+    return read_arrival(queue, _find_message(queue, form))
+
+
+def _find_message(queue: Queue, form: ActionForm) -> MessageDetails:
+    group = form.group or unquote(form.get_text("back_group"))
+    message_id = form.get_required("id")
+    return find_message(queue.partial(), message_id, group=group, max_calls=MAX_LOOKUP_CALLS)
 
 
 Actions = Mapping[str, AdminAction]
@@ -193,17 +232,19 @@ GROUP_ACTIONS: Actions = {
     "pause": AdminAction(
         lambda context, form: groups.pause(context, form.group, _reason_with_user(context))
     ),
-    # The message may have failed again by the time that a repeat of "resume" or "retry" arrives.
     "resume": AdminAction(
-        lambda context, form: groups.resume(context, form.group), is_idempotent=False
+        lambda context, form: groups.resume(context, form.group), read_effect=_read_start
     ),
     "retry": AdminAction(
-        lambda context, form: groups.retry(context, form.group),
+        lambda context, form: groups.retry(context, form.group, form.message_id),
         follows_message=True,
-        is_idempotent=False,
+        read_effect=_read_start,
     ),
     "edit": AdminAction(_edit, "edit_payloads", follows_message=True),
-    "skip": AdminAction(lambda context, form: groups.skip(context, form.group, form.message_id)),
+    "skip": AdminAction(
+        lambda context, form: groups.skip(context, form.group, form.message_id),
+        read_effect=_read_skip,
+    ),
     "rate": AdminAction(
         lambda context, form: queues.set_rate(
             context, form.get_text("rate") or "default", form.group
@@ -248,14 +289,16 @@ QUEUE_ACTIONS: Actions = {
         ),
         "act_in_bulk",
     ),
-    "reschedule": AdminAction(_reschedule, is_idempotent=False),
+    "reschedule": AdminAction(_reschedule, read_effect=_read_arrival),
     "cancel": AdminAction(
         lambda context, form: cancellation.cancel(context, form.get_required("id"), form.group),
         "act_in_bulk",
+        read_effect=_read_cancellation,
     ),
-    "run-again": AdminAction(_run_again, "act_in_bulk", follows_message=True),
+    "run-again": AdminAction(
+        _run_again, "act_in_bulk", follows_message=True, read_effect=_read_arrival
+    ),
     "run-now": AdminAction(
         lambda context, form: scheduled_messages.run_periodic(context, form.data.get("topic", "")),
-        is_idempotent=False,
     ),
 }

@@ -53,8 +53,12 @@ class Button:
     """The queue to act on. Defaults to the page's queue."""
     confirmation: str = ""
     """The confirmation prompt, or empty if the action doesn't need one."""
+    warnings: Sequence[str] = ()
+    """Sentences that stand out below the confirmation prompt."""
     note: str = ""
     """Small print below the confirmation prompt."""
+    shown: str = ""
+    """The summary of the effect that the user is told about; see `reports/effects.py`."""
     fields: Sequence[Field] = ()
     hidden: Mapping[str, str] = field(default_factory=dict)
     """Hidden fields to submit in addition to the queue, group and message. See `ActionForm`."""

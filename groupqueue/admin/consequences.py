@@ -1,26 +1,38 @@
-"""Sentences for confirmation dialogs, about what an action does besides removing a message."""
+"""Sentences for confirmation dialogs, about what an action does to the rest of a group."""
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from django.utils.translation import gettext as _
 
+from groupqueue.admin.components import Button
 from groupqueue.admin.payload_display import call_cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.common.command_lines import format_short_command
-from groupqueue.core.inspection.stored_messages import StoredMessage
+from groupqueue.reports.effects import Effect, FormatCall
 
 
-def format_next_call(message: StoredMessage | None, context: PageContext) -> str:
-    """Return a message as a call, with the arguments that the user may see, or "" for None."""
-    return call_cell(message, context).text if message else ""
+def get_call_formatter(context: PageContext) -> FormatCall:
+    """Return a function that formats a call, with the arguments that the user may see."""
+    return lambda message: call_cell(message, context).text
 
 
-def describe_continuation(next_call: str = "") -> str:
-    """Say that a group continues without a message."""
-    text = _("Later messages in its group will run without it, unless the group is paused.")
-    if next_call:
-        text += " " + _("The next one is %s.") % next_call
-    return text
+def with_effect(button: Button, effect: Effect, context: PageContext) -> Button:
+    """Make a button state its effect, and refuse if that has changed by the time it's clicked.
+
+    A button without a dialog only gets one if an earlier step stays undone.
+    """
+    button = replace(button, shown=effect.summary)
+    if not (button.confirmation or effect.undone):
+        return button
+    format_call = get_call_formatter(context)
+    sentences = (button.confirmation, effect.describe(format_call))
+    return replace(
+        button,
+        confirmation=" ".join(filter(None, sentences)) or f"{button.description}.",
+        warnings=[*button.warnings, *filter(None, [effect.warn(format_call)])],
+    )
 
 
 def describe_kept_arguments(context: PageContext) -> str:

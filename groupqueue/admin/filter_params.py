@@ -28,7 +28,9 @@ def parse_dead_letter_filter(params: Mapping[str, str]) -> DeadLetterFilter:
     """
     if "entry" in params:
         return DeadLetterFilter(
-            entries=params["entry"].split(","), topic=params.get("topic") or None
+            entries=params["entry"].split(","),
+            topic=params.get("topic") or None,
+            group=params.get("group") or None,
         )
     values = get_filter_params(params)
     first_day = values.pop("since", None)
@@ -40,7 +42,7 @@ def parse_dead_letter_filter(params: Mapping[str, str]) -> DeadLetterFilter:
         cutoff=params.get("upto"),
     )
     if before := params.get("before"):
-        return selection.before(_parse_cutoff(before))
+        return selection.before(parse_cutoff(before))
     return selection
 
 
@@ -70,11 +72,12 @@ def parse_halt_filter(params: Mapping[str, str]) -> HaltFilter:
         error=params.get("error"),
         error_kind=params.get("error_kind"),
         origin=params.get("origin"),
-        until=_parse_cutoff(params.get("until", "")),
+        until=parse_cutoff(params.get("until", "")),
     )
 
 
-def _parse_cutoff(text: str) -> datetime.datetime:
+def parse_cutoff(text: str) -> datetime.datetime:
+    """Parse the time at which a page was loaded."""
     with contextlib.suppress(ValueError):
         cutoff = datetime.datetime.fromisoformat(text)
         if timezone.is_aware(cutoff):

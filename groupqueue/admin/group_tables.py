@@ -12,12 +12,13 @@ from django.utils.translation import pgettext
 
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Button, Column, Field, Row, Table, numeric
-from groupqueue.admin.consequences import describe_continuation
+from groupqueue.admin.consequences import with_effect
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.common.time_formats import format_exact_time
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.text_formatting import printable
+from groupqueue.reports.effects import glance_at_skip, glance_at_start
 from groupqueue.reports.glossary import GROUP_STATES, get_display_state
 
 
@@ -61,7 +62,9 @@ def groups_table(
         )
         buttons = []
         if context.permissions.act:
-            buttons = [replace(button, hidden=hidden or {}) for button in group_buttons(group)]
+            buttons = [
+                replace(button, hidden=hidden or {}) for button in _row_buttons(group, context)
+            ]
         rows.append(Row(name_cell(group, context), cells, buttons))
     note = ""
     empty = ""
@@ -218,13 +221,14 @@ def rate_field() -> Field:
     )
 
 
-def group_buttons(group: GroupView) -> Sequence[Button]:
-    """Return the action buttons for a group's table row."""
+def _row_buttons(group: GroupView, context: PageContext) -> Sequence[Button]:
     if not is_held(group):
         return (pause_button(group),)
+    resume = with_effect(resume_button(group), glance_at_start(group), context)
     if can_skip(group):
-        return (resume_button(group), skip_button(group))
-    return (resume_button(group),)
+        effect = glance_at_skip(context.queue, group)
+        return (resume, with_effect(skip_button(group), effect, context))
+    return (resume,)
 
 
 def is_held(group: GroupView) -> bool:
@@ -259,13 +263,17 @@ def resume_button(group: GroupView) -> Button:
     )
 
 
-def retry_button(group: str, hidden: Mapping[str, str]) -> Button:
+def retry_button(group: GroupView, hidden: Mapping[str, str]) -> Button:
     """Return the button that retries a group's failed message."""
+    name = formatting.group(group.group).text
+    # The head of a concurrent group is only the next message to start.
+    message_id = "" if group.started else group.head_id
     return Button(
         action="retry",
         label=_("Retry now"),
-        description=_("Retry group %(group)s now") % {"group": formatting.group(group).text},
-        group=quote(group, safe=""),
+        description=_("Retry group %(group)s now") % {"group": name},
+        group=quote(group.group, safe=""),
+        message_id=quote(message_id, safe="", errors="surrogateescape"),
         hidden=hidden,
     )
 
@@ -287,12 +295,10 @@ def release_button(group: GroupView, hidden: Mapping[str, str]) -> Button:
     )
 
 
-def skip_button(group: GroupView, next_call: str = "") -> Button:
+def skip_button(group: GroupView) -> Button:
     """Return the button that dead-letters a group's first message."""
     name = formatting.group(group.group).text
     confirmation = _("Message %s will be moved to the dead letters.") % printable(group.head_id)
-    if group.group != group.head_id:  # An ungrouped message's group is named after its id.
-        confirmation += " " + describe_continuation(next_call)
     return Button(
         action="skip",
         label=_("Skip first message"),

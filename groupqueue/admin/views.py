@@ -38,7 +38,7 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
 from groupqueue import conf
-from groupqueue.actions.base import ActionContext, ActionResult
+from groupqueue.actions.base import ActionContext, ActionResult, refuse_changed
 from groupqueue.actions.requests import is_repeated
 from groupqueue.admin.action_forms import (
     GROUP_ACTIONS,
@@ -216,7 +216,19 @@ class Views:
             # Saving raised an error, or someone else has changed the payload. The user can try
             # again, but a redirect would discard the draft.
             return self._render_draft(request, form)
+        elif result and result.outcome == "changed":
+            return self._redirect_to_review(name, form)
         return self._redirect_back(form, followed_id)
+
+    def _redirect_to_review(self, name: str, form: ActionForm) -> HttpResponse:
+        """Redirect to the page that shows what a refused action would do now."""
+        if name == "redrive":
+            return HttpResponseRedirect(self._page_url(form.queue, "errors"))
+        if message_id := form.get_text("id"):
+            group = form.group or unquote(form.get_text("back_group"))
+            url = self._page_url(form.queue, "message", id=message_id, group=group)
+            return HttpResponseRedirect(url)
+        return HttpResponseRedirect(self._page_url(form.queue, "group", group=form.group))
 
     def _render_draft(self, request: HttpRequest, form: ActionForm) -> HttpResponse:
         """Show the edit page with the submitted payload, for the user to review or correct."""
@@ -333,14 +345,18 @@ class Views:
 
 
 def _run_once(action: AdminAction, context: ActionContext, form: ActionForm) -> ActionResult:
-    """Run an action, unless its form was already submitted and a repeat would have an effect."""
+    """Run an action, unless its form was already submitted or its effect has changed."""
     can_be_recognized = bool(form.get_text("request"))  # The pages of earlier releases lack this.
-    if not action.is_idempotent and can_be_recognized and is_repeated(context, form.data):
+    if can_be_recognized and is_repeated(context, form.data):
         text = _(
             "This form was already submitted, so the action was not repeated. It may have failed"
             " the first time: if it isn't in the audit log, choose it again on this page."
         )
         return ActionResult("repeated", text)
+    if action.read_effect and form.shown:
+        effect = action.read_effect(context.queue, form)
+        if refusal := refuse_changed(effect, form.shown):
+            return refusal
     return action.run(context, form)
 
 

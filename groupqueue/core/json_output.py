@@ -24,7 +24,7 @@ def to_dict(instance: Any) -> dict[str, Any]:
     fields = {
         field.name: _to_json_value(getattr(instance, field.name))
         for field in dataclasses.fields(instance)
-        if field.name != "message"
+        if field.name != "message" and not field.name.startswith("_")
     }
     return with_old_keys(type(instance), fields)
 

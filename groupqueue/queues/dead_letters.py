@@ -69,8 +69,12 @@ class DeadLettersMixin(BaseQueue):
     ) -> int:
         """Move dead letters back to the front of their groups, in their original order.
 
-        They are placed behind any message in flight, with their attempt counts reset. Messages
-        that are dead-lettered during the redrive are not included.
+        They are placed behind any message in flight, and behind the waiting messages that preceded
+        them and were redriven separately. Their attempt counts are reset. Messages that are
+        dead-lettered during the redrive are not included.
+
+        Unlike the admin, this doesn't warn if the filter selects a group's later step without an
+        earlier one that has failed.
 
         Up to 100 dead letters per group are moved atomically. If a group has more, it is paused
         during the redrive, and stays paused if the redrive is interrupted.
@@ -86,7 +90,8 @@ class DeadLettersMixin(BaseQueue):
             The number of messages redriven.
 
         Raises:
-            InvalidArgument: If the filter or `per_second` is invalid.
+            InvalidArgument: If the filter or `per_second` is invalid, or a dead letter belongs
+                behind over 1,000 redriven messages that are still waiting.
         """
         return self.run(
             process_dead_letters(

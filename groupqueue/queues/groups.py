@@ -189,6 +189,9 @@ class GroupsMixin(BaseQueue):
     def purge(self, group: str, *, cutoff: str | None = None) -> int:
         """Delete all of a group's messages, including leased ones.
 
+        A running handler isn't stopped, but loses its lease: its outcome is discarded, and a later
+        message can start beside it. The admin and `group_queues purge` avoid that.
+
         Args:
             group: Name of the group.
             cutoff: The `cutoff` from `explain`. Messages added after the cutoff are kept. If the

@@ -56,6 +56,7 @@ REASONS = {
     "payload": _("invalid payload"),
     "group": _("an earlier message failed"),
     "skipped": _("skipped by an operator"),
+    "redriven": _("an earlier message was redriven after a later one had halted the group"),
 }
 """The wording of each built-in reason for halting or dead-lettering a message."""
 

@@ -12,7 +12,11 @@ from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.codec import Content
 from groupqueue.core.inspection.dead_letters import DeadLetter
-from groupqueue.core.inspection.explanations import Explanation, decode_explanation
+from groupqueue.core.inspection.explanations import (
+    Explanation,
+    decode_explanation,
+    is_halted_by_later_message,
+)
 from groupqueue.core.inspection.inactive_message_finder import Query
 from groupqueue.core.inspection.message_finder import find_in_group
 from groupqueue.core.inspection.message_status import read_queued_statuses
@@ -165,6 +169,8 @@ def _add_head_state(step: Step, head: Explanation) -> Step:
     view = head.group
     if view.state == "scheduled" and view.due_at:
         return replace(step, state="scheduled", at=view.due_at)
+    if is_halted_by_later_message(view):
+        return step
     state = step.state
     if view.state == "halted":
         state = "halted"

@@ -31,6 +31,8 @@ class Form:
     section: str
     fields: dict[str, str] = field(default_factory=dict)
     button: str = ""
+    text: str = ""
+    """All of its text, including a dialog's."""
 
     def name(self) -> str:
         """Return the action name, which is the last segment of the form's URL."""
@@ -159,6 +161,8 @@ class Page(HTMLParser):
             self._add_component_text(data.strip())
         if self._open and self._open[-1] in ("script", "style") and data.strip():
             self.inline.append(data)
+        if "form" in self._open:
+            self.forms[-1].text += data
         if self._open and self._open[-1] == "button" and "form" in self._open:
             self.forms[-1].button += data.strip()
 

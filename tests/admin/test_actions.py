@@ -116,12 +116,12 @@ def test_submitting_skip_form_twice_skips_only_one_message(
     form = get_groups(manager, "held").action("skip", "order-17")
 
     manager.post(form.action, form.fields)
-    response = manager.post(form.action, form.fields, follow=True)
+    response = manager.post(form.action, form.fields | {"request": "another tab"}, follow=True)
 
     assert default_client.llen(f"{shard.prefix}:q:order-17") == 2
     (level, text), *_ = get_messages(response)[-1:]
     assert level == "warning"
-    assert "not the first message" in text
+    assert "Nothing was changed" in text
     assert LogEntry.objects.count() == 1
 
 

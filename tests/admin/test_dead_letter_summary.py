@@ -9,7 +9,7 @@ import redis
 from django.test import Client
 
 from groupqueue.core.codec import JSONCodec
-from groupqueue.core.inspection import dead_letter_errors
+from groupqueue.core.inspection import recent_dead_letters
 from tests.admin.conftest import admin_url, get_page
 from tests.admin.html_parser import Form, Page
 from tests.management.conftest import run_cli
@@ -113,8 +113,8 @@ def test_redrive_affects_only_the_counted_dead_letters(
 def test_scan_is_bounded_and_redrive_leaves_unscanned_kinds(
     sharded: ShardedQueue, manager: Client, calls_made: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dead_letter_errors, "MAX_READ_PER_CALL", 2)
-    monkeypatch.setattr(dead_letter_errors, "MAX_CALLS", 2)
+    monkeypatch.setattr(recent_dead_letters, "MAX_READ_PER_CALL", 2)
+    monkeypatch.setattr(recent_dead_letters, "MAX_CALLS", 2)
     sharded.dead_letter(0, "7500-0", error="Reject: don't repeat after OSError: down")
     for number in range(9):
         sharded.dead_letter(0, f"8000-{number}", error="OSError: down")
@@ -138,7 +138,7 @@ def test_job_shows_its_cutoff_as_a_time(sharded: ShardedQueue, manager: Client) 
 def test_large_dead_letters_end_a_call_early(
     sharded: ShardedQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dead_letter_errors, "MAX_CALLS", 1)
+    monkeypatch.setattr(recent_dead_letters, "MAX_CALLS", 1)
     element = b"0" * 58 + JSONCodec().encode("large", "x" * 600_000, None)
     for number in range(9):
         sharded.dead_letter(0, f"8000-{number}", element=element)

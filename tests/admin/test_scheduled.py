@@ -37,8 +37,9 @@ def test_reschedule_and_cancel(manager: Client, settings: Any, *, hold: bool) ->
     )
     assert queue.scheduled().messages[0].due_at.year < 2099
 
-    for _ in range(2):
-        response = manager.post(cancel.action, cancel.fields | {"why": "Refunded"})
+    for request in ("one tab", "another"):
+        fields = cancel.fields | {"why": "Refunded", "request": request}
+        response = manager.post(cancel.action, fields)
     assert "is not scheduled" in manager.get(response["Location"]).content.decode()
     assert [(entry.action, entry.target, entry.reason) for entry in queue.audit_log()] == [
         ("cancel", message_id, "Refunded"),

@@ -214,7 +214,9 @@ def test_prompt_and_output_name_the_next_message(
     helper: QueueHelper, monkeypatch: pytest.MonkeyPatch, subcommand: list[str], position: int
 ) -> None:
     ids = halt_order(helper)
-    following = f"starting with {('ship', 'thank')[position]} ({ids[position + 1]})"
+    following = f"starting with ship ({ids[1]})"
+    if position:
+        following = f"halted at charge ({ids[0]}). If that changes, thank ({ids[2]})"
 
     assert following in read_prompt(monkeypatch, *subcommand, ids[position])
     assert following in run_cli(*subcommand, ids[position], "--yes").stdout
@@ -235,7 +237,7 @@ def test_prompt_says_that_a_paused_group_stays_paused(
     first, _second = helper.publish("group", 1, 2)
     helper.queue.pause("group")
 
-    assert "stays paused" in read_prompt(monkeypatch, "cancel", first)
+    assert "because the group is paused" in read_prompt(monkeypatch, "cancel", first)
 
 
 def test_prompt_promises_nothing_for_a_delayed_message(

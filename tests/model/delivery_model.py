@@ -384,6 +384,7 @@ class DeliveryModel(State):
             group.deliveries,
             group.failures,
             self.widths.get(group.name),
+            self.orders.get(message.id, self.counts["dead"]),
         )
         self.dead.append(dead_letter)
         self.counts["dead"] += 1

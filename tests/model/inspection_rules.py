@@ -159,6 +159,8 @@ class InspectionRules(BaseRules):
         suspension = self.model.suspensions.get(group.key)
         if position or group.lease:
             return "waiting"
+        if suspension and suspension.halted == "redriven":  # The halt is a later message's.
+            return "waiting"
         is_halted = suspension and suspension.halted
         if group.head.id in self.model.cancelled_tasks and not is_halted:
             return "handled" if self.model.has_succeeded.get(group.head.id) else "cancelled"

@@ -77,6 +77,9 @@ class QueueModel(DeliveryModel):
         if not group or group.head.id != message_id:
             return "moved"
         if not self.drop_cancelled(group):
+            suspension = self.suspensions.get(group.key)
+            if suspension and suspension.halted == "redriven":  # The error is another message's.
+                group.reset_head_state()
             self._dead_letter_head(group, "skipped", group.error or "")
         self._remove_from_failure(group.key, [message_id])
         self.clear_halt(group.key)
@@ -191,17 +194,23 @@ class QueueModel(DeliveryModel):
         return count
 
     def redrive(self, dead_letters: Sequence[DeadLetter], *, to_tail: bool) -> None:
-        """Move dead letters back to their groups, in the given order."""
+        """Move dead letters back to their groups."""
         self.counts["redriven"] += len(dead_letters)
         for name in dict.fromkeys(dead_letter.group for dead_letter in dead_letters):
             group_letters = [
                 dead_letter for dead_letter in dead_letters if dead_letter.group == name
             ]
+            for dead_letter in group_letters:
+                self.orders.pop(dead_letter.message.id, None)
+                if not to_tail:
+                    self.orders[dead_letter.message.id] = dead_letter.order
             messages = [
                 replace(dead_letter.message, due="", hold=False) for dead_letter in group_letters
             ]
             for dead_letter in group_letters:
                 self.dead.remove(dead_letter)
+            if not to_tail:
+                messages.sort(key=lambda message: self.orders[message.id])
             tiers = [subgroup.tier for subgroup in self.get_subgroups(name)]
             widths = [dead_letter.width for dead_letter in group_letters if dead_letter.width]
             group = self.groups.get(name)
@@ -212,16 +221,34 @@ class QueueModel(DeliveryModel):
                 self.groups[name] = Group(name, name, tier, messages, self.step)
             elif to_tail:
                 group.messages += messages
-            elif group.lease:
-                position = group.lease.size
-                group.messages[position:position] = messages
             else:
-                if group.is_parked or self.is_blocked_by_head(group):
-                    self.requeue(group)
+                self._insert_in_order(group, messages)
+            if not to_tail and (failure := self.failed_groups.get(name)):
+                failure.ids[:0] = [message.id for message in messages]
+                if failure.head_id in failure.ids:
+                    del self.failed_groups[name]
+
+    def _insert_in_order(self, group: Group, messages: Sequence[Message]) -> None:
+        """Insert each message behind the lease, and behind the redriven ones that preceded it."""
+        merged = list(group.messages)
+        for message in messages:
+            order = self.orders[message.id]
+            earlier = [
+                position
+                for position, other in enumerate(merged, 1)
+                if self.orders.get(other.id, order) < order
+            ]
+            merged.insert(max([*earlier, group.lease.size if group.lease else 0]), message)
+        if merged[0] is not group.head:
+            if group.is_parked or self.is_blocked_by_head(group):
+                self.requeue(group)
+            suspension = self.suspensions.get(group.key)
+            if suspension and suspension.halted is not None:
+                suspension.halted = "redriven"
+                group.deliveries, group.failures = 0, 0
+            else:
                 group.reset_head_state()
-                group.messages[:0] = messages
-            if not to_tail:
-                self.failed_groups.pop(name, None)
+        group.messages = merged
 
     def delete_dead_letters(self, dead_letters: Sequence[DeadLetter], counter: str) -> int:
         """Delete dead letters, increment `counter` and return the number deleted."""

@@ -167,6 +167,8 @@ class DeadLetter:
     deliveries: int
     failures: int
     width: int | None
+    order: int
+    """Sorts messages by when they were first dead-lettered."""
     entry: str = ""
     """Stream entry id, assigned by the server."""
     age_days: int = 0
@@ -200,6 +202,8 @@ class State:
     suspensions: dict[str, Suspension] = field(default_factory=dict)
     widths: dict[str, int] = field(default_factory=dict)
     failed_groups: dict[str, GroupFailure] = field(default_factory=dict)
+    orders: dict[str, int] = field(default_factory=dict)
+    """The `DeadLetter.order` of each message whose last redrive was to the front."""
     batches: dict[str, int] = field(default_factory=dict)
     """Size of each group's unsettled batch. After a crash, the negated number of messages
     still to be leased individually."""

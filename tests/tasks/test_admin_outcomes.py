@@ -76,10 +76,13 @@ def test_dialogs_of_a_halted_task_name_the_next_one(jobs: Any, admin_client: Cli
 
     for page, action in ((task_page, "cancel"), (task_page, "skip"), (group_page, "skip")):
         assert CONTINUES in get_dialog(page, action)
-        assert "The next one is ship(17)." in get_dialog(page, action)
-    assert 'The next one is charge(17, "again").' in get_dialog(waiting_page, "cancel")
+        assert "starting with ship(17)." in get_dialog(page, action)
+    dialog = get_dialog(waiting_page, "cancel")
+    assert "Nothing will start now, because the group is halted at charge(17)." in dialog
+    assert 'If that changes, charge(17, "again") and' in dialog
     assert CONTINUES in get_dialog(group_page, "purge")
     assert CONTINUES in get_dialog(topic_page, "cancel-topic")
+    assert "ship(17) in order-17" in get_dialog(topic_page, "cancel-topic")
 
 
 def test_dialogs_of_a_running_task_name_the_next_one_without_hidden_arguments(jobs: Any) -> None:
@@ -89,11 +92,11 @@ def test_dialogs_of_a_running_task_name_the_next_one_without_hidden_arguments(jo
     client = sign_in("view_groupqueue", "manage_groupqueue")
 
     page = get_page(client, admin_url("message"), id=charge.id)
-    assert "The next one is ship(…)." in get_dialog(page, "cancel")
+    assert "starting with ship(…)." in get_dialog(page, "cancel")
 
     run_cli("cancel", charge.id, "--yes")
     page = get_page(client, admin_url("message"), id=charge.id)
-    assert "The next one is ship(…)." in get_dialog(page, "release")
+    assert "starting with ship(…)." in get_dialog(page, "release")
 
 
 def test_dialogs_that_retry_say_that_later_messages_follow(jobs: Any, admin_client: Client) -> None:

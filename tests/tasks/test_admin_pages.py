@@ -18,7 +18,7 @@ from django.utils.html import strip_tags
 from groupqueue import get_queue
 from groupqueue.core import calls
 from groupqueue.core.generated_groups import CONCURRENCY_PREFIX
-from groupqueue.core.inspection import dead_letter_errors, topic_messages
+from groupqueue.core.inspection import recent_dead_letters, topic_messages
 from groupqueue.core.inspection.running_calls import RunningCall, encode_report
 from groupqueue.reports import topic_details
 from groupqueue.testing import run_until_empty
@@ -132,7 +132,7 @@ def test_failed_runs_show_their_own_errors(
     jobs: Any, admin_client: Client, settings: Any, monkeypatch: pytest.MonkeyPatch, shards: int
 ) -> None:
     configure_queues(settings, SHARDS=shards)
-    monkeypatch.setattr(dead_letter_errors, "MAX_READ_PER_CALL", 2)
+    monkeypatch.setattr(recent_dead_letters, "MAX_READ_PER_CALL", 2)
     for name in "abcde":
         jobs.send.enqueue(-1, name)
     jobs.send.enqueue(1)

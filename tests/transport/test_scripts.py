@@ -363,8 +363,8 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         [],
     ),
     "retry": (
-        calls.operations.retry("prefix", "g", operation="once", failed_ms=7),
-        {"group": "g", "operation": "once", "failed_ms": 7},
+        calls.operations.retry("prefix", "g", operation="once", failed_ms=7, message_id="an id"),
+        {"group": "g", "operation": "once", "failed_ms": 7, "id": "an id"},
         [],
     ),
     "edit": (
@@ -374,7 +374,7 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
     ),
     "purge_to_cutoff": (
         calls.operations.purge_to_cutoff("prefix", "g", "1:2:3:4:5", operation="once"),
-        {"group": "g", "cutoff": "1:2:3:4:5", "operation": "once"},
+        {"group": "g", "cutoff": "1:2:3:4:5", "operation": "once", "leased": "delete"},
         [],
     ),
     "withdraw": (
@@ -398,8 +398,8 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         [],
     ),
     "purge": (
-        calls.operations.purge("prefix", ["group-1", "group-2"]),
-        {"count": 2},
+        calls.operations.purge("prefix", ["group-1", "group-2"], kept_ids=set()),
+        {"leased": "keep", "count": 2},
         [{"group": "group-1"}, {"group": "group-2"}],
     ),
     "explain": (
@@ -690,7 +690,7 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         [
             {
                 "group": "g",
-                "options": "7000 2 9 0 0 5  ",
+                "options": "7000 2 9 0 0 5 0  ",
                 "element": b"a" * 32 + b"%013d%013dbody" % (5, 0),
                 "dedup_key": "",
                 "dead": b"fields",
@@ -958,6 +958,7 @@ def test_scripts_use_only_commands_with_bounded_cost():
         "peek",
         "scan_messages",
         "@append_batch",
+        "@delete_behind_lease",
         "@read_id_page",
         "@read_task_record",
         "@read_window",

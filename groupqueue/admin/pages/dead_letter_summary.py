@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
 
 from groupqueue import conf
 from groupqueue.admin import formatting
@@ -13,11 +14,12 @@ from groupqueue.admin.components import Column, Row, Table, numeric
 from groupqueue.admin.error_redaction import should_redact
 from groupqueue.admin.filter_params import KIND_PARAMS
 from groupqueue.admin.formatting import Cell
-from groupqueue.admin.pages.dead_letters import job_buttons
+from groupqueue.admin.pages.dead_letters import redrive_button
 from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.dead_letter_errors import (
     DeadLetterKind,
+    DeadLetterSummary,
     summarize_dead_letters,
 )
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
@@ -25,22 +27,24 @@ from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 PAGE_SIZE = 25
 
 
-def summary_table(selection: DeadLetterFilter, context: PageContext) -> Table:
-    """Return a row for each kind of dead letter, with a button that redrives it."""
+def read_summary(selection: DeadLetterFilter, context: PageContext) -> DeadLetterSummary:
+    """Read the requested page of the kinds of dead letter."""
     queue = context.queue
-    codec = conf.get_config(queue.name).codec
-    start = get_start(context, "dead")
-    summary = queue.run(
+    return queue.run(
         summarize_dead_letters(
             queue.shards,
-            codec,
+            conf.get_config(queue.name).codec,
             queue.skipped,
             selection,
-            start=start,
+            start=get_start(context, "dead"),
             limit=PAGE_SIZE,
             hide_text=should_redact(context.queue_name, context.permissions),
         )
     )
+
+
+def summary_table(summary: DeadLetterSummary, context: PageContext) -> Table:
+    """Return a row for each kind of dead letter, with a button that redrives it."""
     counts = {
         "scanned": formatting.format_number(summary.scanned),
         "total": formatting.format_number(summary.total),
@@ -107,11 +111,21 @@ def _row(kind: DeadLetterKind, context: PageContext) -> Row:
             for letter in kind.samples
         ],
     )
+    if count := len(kind.followers):
+        text = ngettext(
+            "and %s later step that was waiting behind it",
+            "and %s later steps that were waiting behind it",
+            count,
+        )
+        link = context.url("dead", reason="group")
+        samples.append(Cell(text % formatting.format_number(count), link=link))
     buttons = []
     if context.permissions.act_in_bulk and not context.queue.skipped:  # A job needs all shards.
-        # Entry ids select exactly what the row counts. The topic describes the job in the log.
-        wanted = {"entry": ",".join(kind.entries), "topic": name}
-        redrive, _drop = job_buttons(wanted, len(kind.entries), context)
+        entries = (*kind.entries, *kind.followers)  # Exactly what the row counts.
+        wanted = {"entry": ",".join(entries)}
+        if not kind.followers:
+            wanted["topic"] = name  # This describes the job in the log.
+        redrive = redrive_button(wanted, len(entries), kind.preview, context)
         description = _("Redrive these dead letters: %s") % header.text
         buttons.append(replace(redrive, description=description))
     return Row(header, cells, buttons, samples=samples)

@@ -26,7 +26,7 @@ from groupqueue.admin.components import (
     Table,
     numeric,
 )
-from groupqueue.admin.consequences import describe_kept_arguments
+from groupqueue.admin.consequences import describe_kept_arguments, get_call_formatter
 from groupqueue.admin.error_redaction import should_redact
 from groupqueue.admin.filter_params import KIND_PARAMS, get_filter_params, parse_dead_letter_filter
 from groupqueue.admin.formatting import Cell
@@ -34,10 +34,12 @@ from groupqueue.admin.group_tables import rate_field, reason_field
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.dead_letter_reader import DeadLetterScan, scan_newest
 from groupqueue.core.inspection.dead_letters import DeadLetter, DeadLetterFilter
+from groupqueue.core.inspection.redrive_preview import RedrivePreview
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
 from groupqueue.reports.dead_letter_export import export_dead_letters
 from groupqueue.reports.glossary import REASONS
+from groupqueue.reports.redrives import describe_redrive, read_preview, warn_about_redrive
 
 PAGE_SIZE = 25
 # The first page of a filtered list scans at least this many dead letters, to count the matches.
@@ -72,7 +74,12 @@ def get_blocks(context: PageContext) -> list[Block]:
     has_all_shards = not queue.skipped
     buttons = []
     if table.rows and context.permissions.act_in_bulk and cutoff and has_all_shards:
-        buttons = job_buttons(params | {"upto": cutoff}, count, context)
+        wanted = params | {"upto": cutoff}
+        preview = read_preview(queue, replace(selection, cutoff=cutoff))
+        buttons = [
+            redrive_button(wanted, count, preview, context),
+            drop_button(wanted, count, context),
+        ]
         actions = [("redrive", _("Redrive selected")), ("drop", _("Delete selected"))]
         table = replace(table, selection_actions=actions)
     may_have_matches = count is None or count > 0
@@ -180,59 +187,73 @@ def _confirm_selection(context: PageContext) -> list[Block]:
         text = _("Selected dead letters that were not found, and are left out: %d.") % missing
         blocks.append(Notice(text=text))
     if letters:
-        entries = ",".join(letter.entry for letter in letters)
+        entries = [letter.entry for letter in letters]
+        wanted = {"entry": ",".join(entries)}
         blocks.append(dead_letters_table(letters, context))
-        blocks += (
-            Editor(button=button)
-            for button in job_buttons({"entry": entries}, len(letters), context)
-            if button.action == context.params["action"]
-        )
+        if context.params["action"] == "redrive":
+            preview = read_preview(context.queue, DeadLetterFilter(entries=entries))
+            blocks.append(Editor(button=redrive_button(wanted, len(letters), preview, context)))
+        elif context.params["action"] == "drop":
+            blocks.append(Editor(button=drop_button(wanted, len(letters), context)))
     return [*blocks, back]
 
 
-def job_buttons(
-    selection: Mapping[str, str], total: int | None, context: PageContext
-) -> list[Button]:
-    """Return the Redrive and Delete buttons, which start a bulk job for the selected dead letters.
+def redrive_button(
+    selection: Mapping[str, str], total: int | None, preview: RedrivePreview, context: PageContext
+) -> Button:
+    """Return the button that starts a bulk job to redrive the selected dead letters.
 
     `selection` holds the parameters for `parse_dead_letter_filter()`. `total` is the number of
     matches, or None if it is unknown.
     """
-    count = _("all matching") if total is None else formatting.format_number(total)
-    hidden = {"wanted": urlencode(selection), "count": str(total or ""), "back": "jobs"}
+    description = _("Redrive all matching dead letters")
     if "entry" in selection:
-        redrive_description = _("Redrive these dead letters")
-        drop_description = _("Delete these dead letters")
-    else:
-        redrive_description = _("Redrive all matching dead letters")
-        drop_description = _("Delete all matching dead letters")
-    return [
-        Button(
-            action="redrive",
-            label=_("Redrive %(count)s") % {"count": count},
-            description=redrive_description,
-            confirmation=_(
-                "Workers will move the messages to the front of their groups in their original"
-                " order, and reset their attempt counts. You can close this page while the job"
-                " runs."
-            ),
-            fields=[rate_field(), reason_field()],
-            hidden=hidden,
-            is_safe=True,
+        description = _("Redrive these dead letters")
+    rules = _(
+        "Workers will move them to the front of their groups in their original order, and reset"
+        " their attempt counts. A halted or paused group stays so. You can close this page while"
+        " the job runs."
+    )
+    return Button(
+        action="redrive",
+        label=_("Redrive %(count)s") % {"count": _format_total(total)},
+        description=description,
+        confirmation=f"{describe_redrive(preview)} {rules}".lstrip(),
+        warnings=warn_about_redrive(preview, get_call_formatter(context)),
+        fields=[rate_field(), reason_field()],
+        hidden=_get_job_fields(selection, total),
+        shown=preview.summary,
+        is_safe=not preview.passes_failure,
+    )
+
+
+def drop_button(selection: Mapping[str, str], total: int | None, context: PageContext) -> Button:
+    """Like `redrive_button`, but for a job that deletes the dead letters."""
+    description = _("Delete all matching dead letters")
+    if "entry" in selection:
+        description = _("Delete these dead letters")
+    return Button(
+        action="drop",
+        label=_("Delete %(count)s") % {"count": _format_total(total)},
+        description=description,
+        confirmation=_(
+            "These dead letters will be deleted, and can't be redriven afterwards. Any that"
+            " were added after this page was loaded will be kept."
         ),
-        Button(
-            action="drop",
-            label=_("Delete %(count)s") % {"count": count},
-            description=drop_description,
-            confirmation=_(
-                "These dead letters will be deleted, and can't be redriven afterwards. Any that"
-                " were added after this page was loaded will be kept."
-            ),
-            note=describe_kept_arguments(context),
-            fields=[rate_field(), reason_field()],
-            hidden=hidden,
-        ),
-    ]
+        note=describe_kept_arguments(context),
+        fields=[rate_field(), reason_field()],
+        hidden=_get_job_fields(selection, total),
+    )
+
+
+def _format_total(total: int | None) -> str:
+    return _("all matching") if total is None else formatting.format_number(total)
+
+
+def _get_job_fields(selection: Mapping[str, str], total: int | None) -> dict[str, str]:
+    # The name of a corrupt group may contain bytes that aren't UTF-8.
+    wanted = urlencode(selection, errors="replace")
+    return {"wanted": wanted, "count": str(total or ""), "back": "jobs"}
 
 
 def dead_letters_table(

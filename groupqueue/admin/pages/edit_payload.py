@@ -19,11 +19,13 @@ from django.utils.translation import gettext as _
 from groupqueue.actions import edit_payload
 from groupqueue.actions.base import ActionResult
 from groupqueue.admin.components import Block, Button, Controls, Editor, Field, Notice, Text
+from groupqueue.admin.consequences import get_call_formatter
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import reason_field
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import InvalidArgument, InvalidMessage
+from groupqueue.reports.effects import GroupEffects
 
 
 def get_blocks(context: PageContext) -> list[Block]:
@@ -69,7 +71,10 @@ def _review_blocks(message: edit_payload.EditableMessage, context: PageContext) 
         ),
         fields=[reason_field(context.draft.get("why", ""))],
     )
-    warnings = [Notice(text=revision.warning)] if revision.warning else []
+    undone = (
+        GroupEffects(context.queue, message.lease.group).start().warn(get_call_formatter(context))
+    )
+    warnings = [Notice(text=text) for text in (revision.warning, undone) if text]
     return [
         *warnings,
         Text(id="diff", caption=_("Changes"), text=revision.diff),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import datetime
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 
 from django.utils.crypto import salted_hmac
@@ -21,6 +21,7 @@ from groupqueue.admin.components import (
     Table,
     numeric,
 )
+from groupqueue.admin.consequences import with_effect
 from groupqueue.admin.error_redaction import reveals_text, should_redact
 from groupqueue.admin.filter_params import encode_halt_filter, get_nonblank
 from groupqueue.admin.formatting import Cell
@@ -32,7 +33,7 @@ from groupqueue.admin.group_tables import (
     reason_field,
     retry_button,
 )
-from groupqueue.admin.pages.dead_letter_summary import error_cells, summary_table
+from groupqueue.admin.pages.dead_letter_summary import error_cells, read_summary, summary_table
 from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
@@ -44,6 +45,9 @@ from groupqueue.core.inspection.error_summary import (
     read_errors,
 )
 from groupqueue.core.inspection.halted_group_finder import HaltFilter
+from groupqueue.core.inspection.snapshot import GroupView, read_groups
+from groupqueue.exceptions import ServerUnavailable
+from groupqueue.reports.effects import glance_at_start, warn_about_resume
 
 PAGE_SIZE = 25
 GROUPS_PER_PAGE = 50
@@ -80,20 +84,29 @@ def get_blocks(context: PageContext) -> list[Block]:
     blocks: list[Block] = [
         Filter(fields=fields, label=_("Filter"), clear_url=context.url("errors"))
     ]
+    summary = read_summary(DeadLetterFilter(topic=selection.topic, error=selection.error), context)
     if params:
-        buttons = list(_resume_buttons(selection, page.halted, context, is_exact=page.is_exact))
+        warning = warn_about_resume(page.all_halted_groups, summary.groups)
+        buttons = list(
+            _resume_buttons(selection, page.halted, warning, context, is_exact=page.is_exact)
+        )
         if buttons:
             blocks.append(Controls(buttons=buttons))
-    table = errors_table(page, selection, context)
+    table = errors_table(page, selection, summary.groups, context)
     groups = paginate(table, context, "errors", size=PAGE_SIZE, total=page.total)
-    dead = summary_table(DeadLetterFilter(topic=selection.topic, error=selection.error), context)
+    dead = summary_table(summary, context)
     if dead.rows and not groups.rows:
         return [*blocks, dead, groups]
     return [*blocks, groups, dead]
 
 
-def errors_table(page: ErrorPage, selection: HaltFilter, context: PageContext) -> Table:
-    """Return a row for each kind of error, with buttons that retry or resume its groups."""
+def errors_table(
+    page: ErrorPage, selection: HaltFilter, dead_groups: Collection[str], context: PageContext
+) -> Table:
+    """Return a row for each kind of error, with buttons that retry or resume its groups.
+
+    `dead_groups` are the groups that are known to have a dead letter.
+    """
     overview = page.overview
     selection = replace(selection, until=page.until)
     if overview.is_complete:
@@ -105,6 +118,19 @@ def errors_table(page: ErrorPage, selection: HaltFilter, context: PageContext) -
             "scanned": formatting.format_number(overview.groups_seen),
             "total": formatting.format_number(overview.groups),
         }
+    rows = []
+    examples = _read_examples(overview.kinds, context)
+    for kind, key, halted_groups in zip(overview.kinds, page.keys, page.halted_groups, strict=True):
+        buttons = []
+        if example := examples.get(kind.group):
+            retry = replace(retry_button(example, {"back": "group"}), label=_("Retry one"))
+            buttons.append(with_effect(retry, glance_at_start(example), context))
+        # Resume only the groups that this row counts: those of its kind that match the filter.
+        halts = replace(kind.halts, error=selection.error, until=selection.until)
+        warning = warn_about_resume(halted_groups, dead_groups)
+        is_exact = overview.is_complete
+        buttons += _resume_buttons(halts, kind.halted, warning, context, is_exact=is_exact)
+        rows.append(_row(kind, key, selection, buttons, context))
     return Table(
         id="errors",
         caption=_("Halted and retrying, most frequent error first"),
@@ -116,10 +142,7 @@ def errors_table(page: ErrorPage, selection: HaltFilter, context: PageContext) -
             numeric(_("First seen")),
             numeric(_("Last seen")),
         ),
-        rows=[
-            _row(kind, key, selection, context, is_exact=overview.is_complete)
-            for kind, key in zip(overview.kinds, page.keys, strict=True)
-        ],
+        rows=rows,
         note=note,
         empty=empty,
     )
@@ -170,7 +193,7 @@ def make_key(identity: bytes) -> str:
 
 
 def _row(
-    kind: ErrorKind, key: str, selection: HaltFilter, context: PageContext, *, is_exact: bool
+    kind: ErrorKind, key: str, selection: HaltFilter, buttons: list[Button], context: PageContext
 ) -> Row:
     params = {"kind": key}
     if selection.error:
@@ -186,22 +209,26 @@ def _row(
         kind.origin or kind.error,
         [(sample.error, context.url("group", group=sample.group)) for sample in kind.samples],
     )
-    # Resume only the groups that this row counts: those of its kind that match the page's filter.
-    row_selection = replace(kind.halts, error=selection.error, until=selection.until)
-    buttons = (
-        *_retry_buttons(kind, context),
-        *_resume_buttons(row_selection, kind.halted, context, is_exact=is_exact),
-    )
     return Row(header, cells, buttons, samples=samples)
 
 
-def _retry_buttons(kind: ErrorKind, context: PageContext) -> Iterator[Button]:
-    if context.permissions.act:
-        yield replace(retry_button(kind.group, {"back": "group"}), label=_("Retry one"))
+def _read_examples(kinds: Sequence[ErrorKind], context: PageContext) -> dict[str, GroupView]:
+    """Read the group that each row's "Retry one" applies to, if the user can use that button."""
+    names = [kind.group for kind in kinds if kind.group]
+    if not (names and context.permissions.act):
+        return {}
+    queue = context.queue
+    flow = queue.shards.run_for_groups(
+        names, lambda prefix, indexes: read_groups(prefix, [names[index] for index in indexes])
+    )
+    try:
+        return dict(zip(names, queue.run(flow), strict=True))
+    except ServerUnavailable:  # The errors can still be listed.
+        return {}
 
 
 def _resume_buttons(
-    selection: HaltFilter, halted: int, context: PageContext, *, is_exact: bool
+    selection: HaltFilter, halted: int, warning: str, context: PageContext, *, is_exact: bool
 ) -> Iterator[Button]:
     """Yield the button that resumes the selected groups, if the user can use it."""
     if not halted or not context.permissions.act_in_bulk:
@@ -224,6 +251,7 @@ def _resume_buttons(
             " this page was loaded are not included. You can close this page while the job runs."
         )
         % count,
+        warnings=[warning] if warning else [],
         fields=[rate_field(), reason_field()],
         hidden={
             "wanted": encode_halt_filter(selection),

@@ -2,44 +2,45 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import cache, partial
 from urllib.parse import quote
 
 from django.utils.translation import gettext as _
 
 from groupqueue.admin import formatting, group_tables
 from groupqueue.admin.components import Button, Field
-from groupqueue.admin.consequences import describe_kept_arguments
+from groupqueue.admin.consequences import describe_kept_arguments, get_call_formatter, with_effect
 from groupqueue.admin.request_state import PageContext
-from groupqueue.core.inspection.explanations import Explanation
 from groupqueue.core.inspection.snapshot import GroupView
-from groupqueue.core.operations.groups import count_purgeable
+from groupqueue.core.operations.groups import count_purgeable, count_waiting
+from groupqueue.reports.effects import GroupEffects
+from groupqueue.reports.group_story import Story
 
 _BACK_TO_GROUP = {"back": "group"}
 
 
-def action_buttons(
-    explanation: Explanation, failing: GroupView, next_call: str, context: PageContext
-) -> Iterator[Button]:
-    """Yield the buttons that apply to a group and that the user may use.
-
-    `failing` describes a concurrent group's first halted message, or else the group itself.
-    `next_call` is the call that waits for that message, if known.
-    """
+def action_buttons(story: Story, context: PageContext) -> Iterator[Button]:
+    """Yield the buttons that apply to a group and that the user may use."""
+    explanation = story.explanation
     view = explanation.group
+    failing = story.failing.group
+    read_effects = cache(partial(GroupEffects, context.queue, view.group, story.related))
     if context.permissions.act:
         if _can_retry(view):
-            yield group_tables.retry_button(view.group, _BACK_TO_GROUP)
+            retry = group_tables.retry_button(view, _BACK_TO_GROUP)
+            yield with_effect(retry, read_effects().start(), context)
         if explanation.state != "empty":
-            yield from _hold_buttons(view, failing, next_call)
+            yield from _hold_buttons(view, failing, read_effects, context)
         yield rate_button(view)
         if view.depth:
             yield _tier_button(view)
         if view.token:  # The group is leased.
-            yield group_tables.release_button(view, _BACK_TO_GROUP)
+            release = group_tables.release_button(view, _BACK_TO_GROUP)
+            yield with_effect(release, read_effects().release(), context)
     if context.permissions.act_in_bulk and count_purgeable(view):
-        yield _purge_button(view, explanation.cutoff, context)
+        yield _purge_button(view, explanation.cutoff, read_effects(), context)
 
 
 def rate_button(view: GroupView) -> Button:
@@ -67,14 +68,21 @@ def _can_retry(view: GroupView) -> bool:
     return view.state in ("halted", "unhandled")
 
 
-def _hold_buttons(view: GroupView, failing: GroupView, next_call: str) -> Iterator[Button]:
+def _hold_buttons(
+    view: GroupView,
+    failing: GroupView,
+    read_effects: Callable[[], GroupEffects],
+    context: PageContext,
+) -> Iterator[Button]:
     """Yield the buttons that pause a group, or let a paused or halted group continue."""
     if not group_tables.is_held(view):
         yield _pause_button(view)
     elif view.state != "halted":  # A halted group has "Retry now" instead.
-        yield _for_group(view, group_tables.resume_button(view))
+        resume = _for_group(view, group_tables.resume_button(view))
+        yield with_effect(resume, read_effects().start(), context)
     if group_tables.can_skip(failing):
-        yield replace(group_tables.skip_button(failing, next_call), hidden=_BACK_TO_GROUP)
+        skip = replace(group_tables.skip_button(failing), hidden=_BACK_TO_GROUP)
+        yield with_effect(skip, read_effects().removal_of_first(), context)
 
 
 def _pause_button(view: GroupView) -> Button:
@@ -103,17 +111,21 @@ def _tier_button(view: GroupView) -> Button:
     return _for_group(view, button)
 
 
-def _purge_button(view: GroupView, cutoff: str, context: PageContext) -> Button:
+def _purge_button(
+    view: GroupView, cutoff: str, effects: GroupEffects, context: PageContext
+) -> Button:
     name = formatting.group(view.group).text
     confirmation = _(
-        "Messages that will be deleted: %(count)s. Messages published after this page was loaded"
-        " will be kept, and will run without the deleted ones unless the group is paused."
+        "Messages that will be deleted: %(count)s. Delayed messages, and those published after this"
+        " page was loaded, will be kept. They will run without the deleted ones unless the group is"
+        " paused."
     )
     button = Button(
         action="purge",
         label=_("Delete messages"),
         description=_("Delete all messages in group %(group)s") % {"group": name},
-        confirmation=confirmation % {"count": formatting.format_number(count_purgeable(view))},
+        confirmation=confirmation % {"count": formatting.format_number(count_waiting(view))},
+        warnings=effects.describe_purge(get_call_formatter(context)),
         note=describe_kept_arguments(context),
         fields=[group_tables.reason_field()],
         hidden={"upto": cutoff},

@@ -12,7 +12,6 @@ from django.utils.translation import pgettext
 from groupqueue import conf
 from groupqueue.admin import formatting, payload_display
 from groupqueue.admin.components import Block, Button, Controls, DefinitionList, Notice
-from groupqueue.admin.consequences import format_next_call
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import held_reason_cell, state_cell
 from groupqueue.admin.pages.audit_log import related_actions
@@ -31,7 +30,6 @@ from groupqueue.reports.group_story import (
     find_group_messages,
     read_story,
 )
-from groupqueue.reports.next_message import find_next_message
 from groupqueue.reports.other_queues import find_group_elsewhere
 
 
@@ -46,7 +44,7 @@ def get_blocks(context: PageContext) -> list[Block]:
             start=get_start(context),
             with_arguments=payload_display.can_see_arguments(context),
         )
-        buttons = _get_buttons(story, context)
+        buttons = list(action_buttons(story, context))
         at_headline, at_step = _pick_main_buttons(buttons, story)
         headline, *warnings = get_headlines(story, context)
         steps = step_list(story, at_step, context)
@@ -90,13 +88,6 @@ def _other_queue_notices(context: PageContext) -> Iterator[Notice]:
         url = context.for_queue(sighting.queue).url("group", group=group)
         link = Cell(_("Open it in %s") % sighting.queue, link=url)
         yield Notice(text=sighting.text, links=[link])
-
-
-def _get_buttons(story: Story, context: PageContext) -> list[Button]:
-    explanation = story.explanation
-    failing = story.failing.group
-    following = find_next_message(explanation.group, story.page.messages, failing.head_id)
-    return list(action_buttons(explanation, failing, format_next_call(following, context), context))
 
 
 def _pick_main_buttons(buttons: list[Button], story: Story) -> tuple[list[Button], list[Button]]:

@@ -16,7 +16,11 @@ from groupqueue.admin.formatting import Cell
 from groupqueue.admin.pages.group_steps import call_cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.display_names import get_name
-from groupqueue.core.inspection.explanations import STALE_HEARTBEAT_SECONDS, describe_state
+from groupqueue.core.inspection.explanations import (
+    STALE_HEARTBEAT_SECONDS,
+    describe_state,
+    is_halted_by_later_message,
+)
 from groupqueue.core.text_formatting import printable
 from groupqueue.reports.group_story import Step, Story
 
@@ -56,10 +60,7 @@ def _describe_active(story: Story, context: PageContext) -> Notice:
     if view.started:
         return _describe_concurrent(story, call)
     if view.state == "halted":
-        text = _("%s failed, so this group is halted.") % call
-        advice = _("Fix the cause, then retry it.")
-        details = [" ".join([*_describe_later_steps(story, context), advice])]
-        return Notice(text=text, details=details, style="error")
+        return _describe_halt(story, call, context)
     if view.state == "leased":
         age = view.holder_silent_seconds
         if age is None or age >= STALE_HEARTBEAT_SECONDS:
@@ -68,6 +69,22 @@ def _describe_active(story: Story, context: PageContext) -> Notice:
         details = list(_describe_later_steps(story, context))
         return Notice(text=_("%s is running.") % call, details=details, style="info")
     return _describe_waiting(story, call, context)
+
+
+def _describe_halt(story: Story, call: str, context: PageContext) -> Notice:
+    view = story.explanation.group
+    if is_halted_by_later_message(view):
+        text = _("%s was redriven, but this group is still halted.") % call
+        cause = _("A later step, %(name)s, has halted it: %(error)s") % {
+            "name": payload_display.bare_call_cell(view.topic, view.name, context).text,
+            "error": formatting.long_text(view.last_error).text,
+        }
+        advice = _("Fix the cause, then retry. The steps will run in order.")
+        return Notice(text=text, details=[cause, advice], style="error")
+    text = _("%s failed, so this group is halted.") % call
+    advice = _("Fix the cause, then retry it.")
+    details = [" ".join([*_describe_later_steps(story, context), advice])]
+    return Notice(text=text, details=details, style="error")
 
 
 def _describe_waiting(story: Story, call: str, context: PageContext) -> Notice:

@@ -17,6 +17,7 @@ from groupqueue.admin.pages.related_messages import describe_incomplete, read_de
 from groupqueue.admin.pagination import page_links
 from groupqueue.admin.request_state import PageContext
 from groupqueue.admin.tracebacks import traceback_blocks
+from groupqueue.core.inspection.explanations import is_halted_by_later_message
 from groupqueue.core.text_formatting import truncate
 from groupqueue.reports.glossary import OUTCOMES, STATUSES
 from groupqueue.reports.group_story import STEPS_PER_SOURCE, Step, Story
@@ -165,6 +166,8 @@ def _current_facts(step: Step, story: Story) -> Iterator[Cell]:
 
 def _current_texts(step: Step, story: Story, context: PageContext) -> Iterator[Text]:
     """Yield the traceback and the arguments of a step that has failed, both closed."""
+    if is_halted_by_later_message(story.failing.group):
+        return
     if traceback := story.failing.traceback:
         # The whole traceback is on the step's own page.
         short, *_full = traceback_blocks(

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import cache, partial
 from itertools import chain
 from urllib.parse import quote
 
 from django.http import Http404
 from django.utils.translation import gettext as _
 
-from groupqueue.admin import consequences, formatting, group_tables, payload_display
+from groupqueue.admin import formatting, group_tables, payload_display
 from groupqueue.admin.components import (
     Block,
     Button,
@@ -25,6 +26,7 @@ from groupqueue.admin.components import (
     Text,
     numeric,
 )
+from groupqueue.admin.consequences import with_effect
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.pages import audit_log, dead_letters, outbox, scheduled
 from groupqueue.admin.pages.related_messages import history_table
@@ -32,10 +34,14 @@ from groupqueue.admin.pages.task_options import describe_limit
 from groupqueue.admin.request_state import PageContext
 from groupqueue.admin.tracebacks import traceback_blocks
 from groupqueue.core.display_names import TASK_TOPICS
+from groupqueue.core.inspection.dead_letters import DeadLetter
+from groupqueue.core.inspection.redrive_preview import has_steps
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.json_output import json_or_repr
 from groupqueue.core.text_formatting import printable
-from groupqueue.exceptions import InvalidArgument
+from groupqueue.exceptions import InvalidArgument, ServerUnavailable
+from groupqueue.reports import effects
+from groupqueue.reports.effects import Effect, GroupEffects
 from groupqueue.reports.glossary import REASONS
 from groupqueue.reports.message_details import (
     MessageDetails,
@@ -45,7 +51,7 @@ from groupqueue.reports.message_details import (
     is_message_id,
 )
 from groupqueue.reports.message_details.base import TaskAttempt
-from groupqueue.reports.next_message import read_next_message
+from groupqueue.reports.redrives import preview_with_followers
 
 MAX_CALLS = 30
 
@@ -313,8 +319,7 @@ def _links(details: MessageDetails, context: PageContext) -> Iterator[Cell]:
 
 def _buttons(details: MessageDetails, context: PageContext) -> list[Button]:
     """Return the permitted buttons that apply in the message's state. They return to this page."""
-    permitted = _permitted_buttons(details, context)
-    buttons = [button for button in permitted if button.action in details.actions]
+    buttons = list(_permitted_buttons(details, context))
     if not details.id.isalnum():  # A URL may not preserve a corrupt id, so don't return here.
         return buttons
     back = {
@@ -326,37 +331,56 @@ def _buttons(details: MessageDetails, context: PageContext) -> list[Button]:
 
 
 def _permitted_buttons(details: MessageDetails, context: PageContext) -> Iterator[Button]:
-    """Yield the buttons that the user may use, even if the message's state rules them out."""
-    next_call = _read_next_call(details, context)
+    """Yield the buttons that apply in the message's state, and that the user may use."""
+    actions = details.actions
+    queue = context.queue
+    read_removal = cache(partial(_read_removal, details, context))
     if details.head and context.permissions.act:
-        yield group_tables.retry_button(details.group, {})
-        yield _release_button(details, details.head.group, next_call)
-        yield replace(group_tables.skip_button(details.head.group, next_call), label=_("Skip"))
-    if details.scheduled:
-        yield from scheduled.message_buttons(details.scheduled, context, next_call)
-    elif context.permissions.act_in_bulk:
+        view = details.head.group
+        if "retry" in actions:
+            effect = GroupEffects(queue, details.group).start()
+            yield with_effect(group_tables.retry_button(view, {}), effect, context)
+        if "release" in actions:
+            effect = GroupEffects(queue, details.group).release()
+            yield with_effect(_release_button(details, view), effect, context)
+        if "skip" in actions:
+            skip = replace(group_tables.skip_button(view), label=_("Skip"))
+            yield with_effect(skip, read_removal(), context)
+    if details.scheduled and "reschedule" in actions and context.permissions.act:
+        effect = effects.read_arrival(queue, details)
+        yield from scheduled.reschedule_buttons(details.scheduled, effect, context)
+    if "cancel" in actions and context.permissions.act_in_bulk:
         is_running = details.state == "running"
         yield scheduled.cancel_button(
-            details.id, details.group, context, next_call, is_running=is_running
+            details.id, details.group, read_removal(), context, is_running=is_running
         )
-    if details.row:
+    if details.row and "outbox-retry" in actions:
         yield from outbox.row_buttons([details.row], context)
-    if details.dead_letter and context.permissions.act_in_bulk and not context.queue.skipped:
-        redrive, drop = dead_letters.job_buttons({"entry": details.dead_letter.entry}, 1, context)
-        yield replace(redrive, label=_("Redrive"))
-        yield replace(drop, label=_("Delete"))
-    if context.permissions.act_in_bulk:
-        yield _run_again_button(details)
+    if details.dead_letter and context.permissions.act_in_bulk and not queue.skipped:
+        yield from _dead_letter_buttons(details.dead_letter, context)
+    if "run-again" in actions and context.permissions.act_in_bulk:
+        yield with_effect(_run_again_button(details), effects.read_arrival(queue, details), context)
 
 
-def _read_next_call(details: MessageDetails, context: PageContext) -> str:
-    """Return the call that waits for the message, for the dialogs of actions that release it."""
-    can_act = context.permissions.act or context.permissions.act_in_bulk
-    following = read_next_message(context.queue, details) if can_act else None
-    return consequences.format_next_call(following, context)
+def _read_removal(details: MessageDetails, context: PageContext) -> Effect:
+    try:
+        return effects.read_removal(context.queue, details)
+    except ServerUnavailable:  # An outbox row can be shown without Redis.
+        return Effect(kind="removal")
 
 
-def _release_button(details: MessageDetails, group: GroupView, next_call: str) -> Button:
+def _dead_letter_buttons(letter: DeadLetter, context: PageContext) -> Iterator[Button]:
+    """Yield Redrive, which includes the messages that were dead-lettered behind it, and Delete."""
+    entries, preview = preview_with_followers(context.queue, letter)
+    wanted = {"entry": ",".join(entries)}
+    if has_steps(letter.group, letter.message.id):
+        wanted["group"] = letter.group  # So that the action reads the same dead letters.
+    redrive = dead_letters.redrive_button(wanted, len(entries), preview, context)
+    yield redrive if len(entries) > 1 else replace(redrive, label=_("Redrive"))
+    yield replace(dead_letters.drop_button({"entry": letter.entry}, 1, context), label=_("Delete"))
+
+
+def _release_button(details: MessageDetails, group: GroupView) -> Button:
     button = group_tables.release_button(group, {})
     if not details.asked_to_stop_at:
         return button
@@ -364,8 +388,6 @@ def _release_button(details: MessageDetails, group: GroupView, next_call: str) -
         "The task will be recorded as cancelled. Its code keeps running until it ends, times out or"
         " its worker is restarted."
     )
-    if details.group != details.id:
-        confirmation += " " + consequences.describe_continuation(next_call)
     return replace(button, confirmation=confirmation)
 
 

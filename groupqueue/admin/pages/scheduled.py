@@ -10,10 +10,13 @@ from django.utils.translation import gettext as _
 
 from groupqueue.admin import consequences, formatting, payload_display
 from groupqueue.admin.components import Block, Button, Column, Field, Row, Table
+from groupqueue.admin.consequences import with_effect
 from groupqueue.admin.group_tables import reason_field
 from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.admin.request_state import PageContext
+from groupqueue.core.inspection.redrive_preview import has_steps
 from groupqueue.core.inspection.stored_messages import Scheduled
+from groupqueue.reports.effects import Effect
 
 MESSAGES_PER_PAGE = 50
 
@@ -51,61 +54,65 @@ def _row(scheduled: Scheduled, context: PageContext) -> Row:
         message_id,
         context.group_cell(scheduled.group, scheduled.id),
     )
-    return Row(call, cells, list(message_buttons(scheduled, context)))
+    return Row(call, cells, list(_row_buttons(scheduled, context)))
 
 
-def message_buttons(
-    scheduled: Scheduled, context: PageContext, next_call: str = ""
-) -> Iterator[Button]:
-    """Yield the buttons that the user may use on a scheduled message."""
+def _row_buttons(scheduled: Scheduled, context: PageContext) -> Iterator[Button]:
+    """Yield the permitted buttons. They refuse if the group has more for the user to know."""
+    is_step = has_steps(scheduled.group, scheduled.id)
+    if context.permissions.act:
+        yield from reschedule_buttons(scheduled, Effect(kind="arrival"), context)
+    if context.permissions.act_in_bulk:
+        effect = Effect(kind="removal", is_last=not scheduled.is_held) if is_step else Effect()
+        yield cancel_button(scheduled.id, scheduled.group, effect, context)
+
+
+def reschedule_buttons(scheduled: Scheduled, effect: Effect, context: PageContext) -> list[Button]:
+    """Return the buttons that change when a message is due."""
     params = {"id": formatting.identifier(scheduled.id).text}
     hidden = {"id": scheduled.id, "back": "scheduled"}
-    if context.permissions.act:
-        yield Button(
-            action="reschedule",
-            queue=context.queue_name,  # The search page lists messages from every queue.
-            label=_("Run now"),
-            description=_("Run message %(id)s now") % params,
-            hidden={**hidden, "delay": "0"},
-        )
-        due = timezone.localtime(scheduled.due_at).replace(tzinfo=None)
-        yield Button(
-            action="reschedule",
-            queue=context.queue_name,
-            label=_("Reschedule"),
-            description=_("Reschedule message %(id)s") % params,
-            confirmation=_("Enter a new due time, or a delay from now."),
-            fields=[
-                Field(
-                    name="eta",
-                    label=_("Due (%s)") % timezone.get_current_timezone_name(),
-                    kind="datetime-local",
-                    value=due.isoformat(timespec="minutes"),
-                ),
-                Field(
-                    name="delay",
-                    label=_("Delay"),
-                    help_text=_("For example, 2h. A delay overrides the due time."),
-                ),
-                reason_field(),
-            ],
-            hidden=hidden,
-            is_safe=True,
-        )
-    if context.permissions.act_in_bulk:
-        yield cancel_button(scheduled.id, scheduled.group, context, next_call)
+    run_now = Button(
+        action="reschedule",
+        queue=context.queue_name,  # The search page lists messages from every queue.
+        label=_("Run now"),
+        description=_("Run message %(id)s now") % params,
+        hidden={**hidden, "delay": "0"},
+    )
+    due = timezone.localtime(scheduled.due_at).replace(tzinfo=None)
+    reschedule = Button(
+        action="reschedule",
+        queue=context.queue_name,
+        label=_("Reschedule"),
+        description=_("Reschedule message %(id)s") % params,
+        confirmation=_("Enter a new due time, or a delay from now."),
+        fields=[
+            Field(
+                name="eta",
+                label=_("Due (%s)") % timezone.get_current_timezone_name(),
+                kind="datetime-local",
+                value=due.isoformat(timespec="minutes"),
+            ),
+            Field(
+                name="delay",
+                label=_("Delay"),
+                help_text=_("For example, 2h. A delay overrides the due time."),
+            ),
+            reason_field(),
+        ],
+        hidden=hidden,
+        is_safe=True,
+    )
+    return [with_effect(button, effect, context) for button in (run_now, reschedule)]
 
 
 def cancel_button(
-    message_id: str, group: str, context: PageContext, next_call: str, *, is_running: bool = False
+    message_id: str, group: str, effect: Effect, context: PageContext, *, is_running: bool = False
 ) -> Button:
     """Return the button that cancels a waiting message or a running task."""
     confirmation = _("The message will be deleted without being delivered.")
     if is_running:
         confirmation = _("The task will be asked to stop, and won't be retried.")
-    if group != message_id:  # An ungrouped message's group is named after its id.
-        confirmation += " " + consequences.describe_continuation(next_call)
-    return Button(
+    button = Button(
         action="cancel",
         queue=context.queue_name,
         label=_("Cancel message"),
@@ -116,3 +123,4 @@ def cancel_button(
         # Cancelling is a queue action. Setting `Button.group` would post it as a group action.
         hidden={"id": message_id, "group": quote(group, errors="replace"), "back": "scheduled"},
     )
+    return with_effect(button, effect, context)

@@ -21,7 +21,7 @@ from groupqueue.admin.components import (
     Table,
     numeric,
 )
-from groupqueue.admin.consequences import describe_kept_arguments
+from groupqueue.admin.consequences import describe_kept_arguments, get_call_formatter
 from groupqueue.admin.error_redaction import should_redact
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.graphs import topic_graph
@@ -36,7 +36,9 @@ from groupqueue.admin.payload_display import call_cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.error_summary import MAX_GROUPS_FOR_PAGES
 from groupqueue.core.inspection.halted_group_finder import HaltFilter
+from groupqueue.reports.effects import describe_released
 from groupqueue.reports.older_workers import describe_older_workers
+from groupqueue.reports.redrives import read_groups_with_dead_letters
 from groupqueue.reports.topic_details import (
     PERIODS,
     TopicDetails,
@@ -80,7 +82,9 @@ def get_blocks(context: PageContext) -> list[Block]:
     has_activity = any(statistics.strip() for statistics in details.minutes.values())
     if has_activity:
         blocks += (_periods_table(details), topic_graph(context, details))
-    errors = errors_table(details.errors, HaltFilter(topic=name), context)
+    can_resume = details.errors.halted and context.permissions.act_in_bulk
+    dead_groups = read_groups_with_dead_letters(queue) if can_resume else ()
+    errors = errors_table(details.errors, HaltFilter(topic=name), dead_groups, context)
     if details.errors.total > len(errors.rows) or not details.errors.overview.is_complete:
         link = Cell(_("More errors"), link=context.url("errors", topic=name))
         errors = replace(errors, next_link=link)
@@ -194,17 +198,24 @@ def _cancel_button(details: TopicDetails, context: PageContext) -> Button:
     topic = details.name
     warning = _(
         "A worker will delete its queued, delayed, retrying and halted messages. Those that are"
-        " running or still in the outbox are kept. Later messages of other tasks and topics"
-        " in the same groups will run without the deleted ones, unless their group is paused."
+        " running, still in the outbox or newer than this page are kept. Later messages of other"
+        " tasks and topics in the same groups will run without the deleted ones, unless their"
+        " group is paused."
     )
+    released = describe_released(context.queue, topic, details.errors, get_call_formatter(context))
     return Button(
         action="cancel-topic",
         label=_("Cancel waiting messages"),
         description=_("Cancel all waiting messages of %s") % formatting.plain(topic).text,
         confirmation=f"{describe_unfinished(details.unfinished)} {warning}",
+        warnings=[released] if released else [],
         note=describe_kept_arguments(context) if details.is_task else "",
         fields=[rate_field(), reason_field()],
-        hidden={"topic": quote(topic, safe=""), "back": "jobs"},
+        hidden={
+            "topic": quote(topic, safe=""),
+            "before": details.errors.until.isoformat(),
+            "back": "jobs",
+        },
     )
 
 

@@ -18,6 +18,7 @@ from groupqueue.core.calls.common import (
 )
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.validators import validate_string
+from groupqueue.exceptions import InvalidArgument
 
 MAX_READ_PER_CALL = 150  # Blocks the server for about 5 ms.
 MAX_REDRIVEN_PER_CALL = 100
@@ -55,11 +56,24 @@ def letters(
 
 
 def redrive(prefix: str, entries: Sequence[str], *, to_tail: bool = False) -> ScriptCall[int]:
-    """Redrive up to 100 dead letters, given oldest first. The result is the number redriven."""
+    """Redrive up to 100 dead letters, given oldest first. The result is the number redriven.
+
+    A call may leave some groups for the next call, so repeat it until all are done or it returns 0.
+    """
+
+    def decode(reply: Reply) -> int:
+        if reply[0] == b"deep":
+            raise InvalidArgument(
+                f"the dead letters of group {reply[1].decode(errors='replace')!r} belong behind"
+                " over 1,000 messages (or 4 MB) that were redriven earlier; redrive them when those"
+                " have run"
+            )
+        return decode_count(reply)
+
     validate_batch_size(entries, MAX_REDRIVEN_PER_CALL, "dead letters")
     arguments: list[Argument] = ["tail" if to_tail else "front", len(entries), *entries]
     return ScriptCall(
-        "redrive", prefix, arguments, decode_count, repeatable=True, action=OperatorAction()
+        "redrive", prefix, arguments, decode, repeatable=True, action=OperatorAction()
     )
 
 

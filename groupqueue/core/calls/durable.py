@@ -80,6 +80,8 @@ class KeptEnvelope(NamedTuple):
     """The encoded fields of its dead letter, if it is one."""
     failed_head: str = ""
     """The id of the failed message behind which it is to be dead-lettered, if any."""
+    order: int = 0
+    """For a message that was redriven to the front, its order; see dead_letters/_redrives.lua."""
 
 
 class Controls(NamedTuple):
@@ -392,7 +394,7 @@ def _encode_kept(row: KeptEnvelope) -> list[Argument]:
     dedup_end_ms = row.committed_ms + (options.dedup_ms or 0)
     encoded_options = (
         f"{row.position} {envelope.tier} {row.due_ms} {options.hold:d} {options.width or 0}"
-        f" {dedup_end_ms} {row.failed_head} {options.digest}"
+        f" {dedup_end_ms} {row.order} {row.failed_head} {options.digest}"
     )
     element = f"{envelope.id}{published_ms:013d}{expires_ms:013d}".encode() + envelope.body
     return [encode_name(envelope.group), encoded_options, element, options.dedup_key, row.dead]

@@ -160,29 +160,52 @@ class PurgeResult(NamedTuple):
     messages: int
 
 
-def purge(prefix: str, groups: Sequence[str]) -> ScriptCall[PurgeResult]:
-    """Delete all messages of up to 100 groups, including leased messages."""
+def purge(
+    prefix: str, groups: Sequence[str], *, kept_ids: set[str] | None = None
+) -> ScriptCall[PurgeResult]:
+    """Delete all messages of up to 100 groups.
+
+    If `kept_ids` is given, leased messages are kept, and their ids are added to it.
+    """
+
+    def decode(reply: Reply) -> PurgeResult:
+        group_count, message_count, *kept = reply
+        _add_kept_ids(kept_ids, kept)
+        return PurgeResult(group_count, message_count)
+
     validate_batch_size(groups, MAX_PURGED_PER_CALL, "groups")
-    arguments: list[Argument] = [len(groups), *map(encode_name, groups)]
+    leased = "delete" if kept_ids is None else "keep"
+    arguments: list[Argument] = [leased, len(groups), *map(encode_name, groups)]
     return ScriptCall(
         "purge",
         prefix,
         arguments,
-        lambda reply: PurgeResult(*reply),
+        decode,
         repeatable=True,
         action=OperatorAction(purged_groups=groups),
     )
 
 
 def retry(
-    prefix: str, group: str, *, operation: str = "", failed_ms: int | None = None
+    prefix: str,
+    group: str,
+    *,
+    operation: str = "",
+    failed_ms: int | None = None,
+    message_id: str = "",
 ) -> ScriptCall[bool]:
     """Retry a group's first message now, ahead of the other groups in its tier.
 
     The result is False if the group has nothing to retry. With `failed_ms`, it is also False if the
-    group is halted or has failed since that time.
+    group is halted or has failed since that time. With `message_id`, it is False if that message
+    is no longer first.
     """
-    arguments = (encode_name(group), operation or new_id(), "" if failed_ms is None else failed_ms)
+    arguments = (
+        encode_name(group),
+        operation or new_id(),
+        "" if failed_ms is None else failed_ms,
+        encode_name(message_id),
+    )
     return ScriptCall("retry", prefix, arguments, decode_success, repeatable=True)
 
 
@@ -200,16 +223,23 @@ def edit(
 
 
 def purge_to_cutoff(
-    prefix: str, group: str, cutoff: str, *, operation: str = ""
+    prefix: str, group: str, cutoff: str, *, operation: str = "", kept_ids: set[str] | None = None
 ) -> ScriptCall[int]:
-    """Delete a group's messages up to `cutoff`. The result is the number deleted."""
+    """Delete a group's messages up to `cutoff`. The result is the number deleted.
+
+    See `purge` for `kept_ids`.
+    """
+
+    def decode(reply: Reply) -> int:
+        _add_kept_ids(kept_ids, reply[1:])
+        return decode_count(reply)
+
     if not isinstance(cutoff, str) or not _PURGE_CUTOFF.fullmatch(cutoff):
         raise InvalidArgument(f"the cutoff must be one returned by explain(), got {cutoff!r}")
-    arguments = (encode_name(group), cutoff, operation or new_id())
+    leased = "delete" if kept_ids is None else "keep"
+    arguments = (encode_name(group), cutoff, operation or new_id(), leased)
     action = OperatorAction(purged_groups=[group], has_cutoff=True)
-    return ScriptCall(
-        "purge_to_cutoff", prefix, arguments, decode_count, repeatable=True, action=action
-    )
+    return ScriptCall("purge_to_cutoff", prefix, arguments, decode, repeatable=True, action=action)
 
 
 def submit_job(prefix: str, job_id: str, definition: str, cutoff: str = "") -> ScriptCall[bool]:
@@ -311,6 +341,11 @@ def audit_log(
         since_ms,
     )
     return ScriptCall("audit_log", prefix, arguments, list, repeatable=True)
+
+
+def _add_kept_ids(kept_ids: set[str] | None, lists: Sequence[Sequence[bytes]]) -> None:
+    if kept_ids is not None:
+        kept_ids.update(key.decode(errors="replace") for keys in lists for key in keys)
 
 
 def _validate_pausable(topic: str) -> str:

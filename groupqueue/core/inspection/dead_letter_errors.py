@@ -3,21 +3,16 @@
 from __future__ import annotations
 
 import datetime
-import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import NamedTuple
 
-from groupqueue.core import calls
 from groupqueue.core.calls import Flow
-from groupqueue.core.calls.dead_letters import MAX_READ_PER_CALL
 from groupqueue.core.codec import Codec
-from groupqueue.core.inspection.dead_letter_ids import with_shard
 from groupqueue.core.inspection.dead_letters import (
     DeadLetter,
     DeadLetterFilter,
-    dead_letters_decoder,
 )
 from groupqueue.core.inspection.error_kinds import (
     get_exception_class,
@@ -25,14 +20,17 @@ from groupqueue.core.inspection.error_kinds import (
     group_by_kind,
     pick_samples,
 )
-from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
+from groupqueue.core.inspection.partial_reads import SkippedShards
+from groupqueue.core.inspection.recent_dead_letters import MAX_CALLS, MAX_SCANNED, read_page
+from groupqueue.core.inspection.redrive_preview import (
+    KnownLetters,
+    RedrivePreview,
+    read_known_letters,
+)
 from groupqueue.core.message_history import HistoryEntry
 from groupqueue.core.shard_router import Shards
 from groupqueue.exceptions import ServerUnavailable
 
-MAX_SCANNED = 2000
-MIN_SCANNED_PER_SHARD = 500
-MAX_CALLS = 32  # For each shard. A call reads about 0.5 MB at most.
 # One script writes a dead letter and its history entry, but it reads the clock for each.
 _TIME_MARGIN = datetime.timedelta(seconds=1)
 
@@ -42,6 +40,10 @@ class DeadLetterKind:
     """The scanned dead letters that have the same kind of error; see `group_by_kind`."""
 
     entries: tuple[str, ...]
+    followers: tuple[str, ...]
+    """The entries of the messages that were dead-lettered behind these; see redrive_preview.py."""
+    preview: RedrivePreview
+    """What redriving both would do."""
     first_at: datetime.datetime
     """When any of these messages was first dead-lettered, even if it has since been redriven."""
     samples: tuple[DeadLetter, ...]
@@ -72,12 +74,8 @@ class DeadLetterSummary(NamedTuple):
     total: int
     """The number of dead letters, regardless of the filter."""
     is_complete: bool
-
-
-class _Scan(NamedTuple):
-    letters: tuple[DeadLetter, ...]
-    total: int
-    has_more: bool
+    groups: frozenset[str]
+    """The groups that the project has named and that have a dead letter, whatever the filter."""
 
 
 def summarize_dead_letters(
@@ -89,36 +87,31 @@ def summarize_dead_letters(
     start: int = 0,
     limit: int | None = None,
     hide_text: bool = False,
+    joins_followers: bool = True,
 ) -> Flow[DeadLetterSummary]:
     """Summarize the newest dead letters that match the `topic` and `error` of a filter.
 
+    With `joins_followers`, a follower belongs to the kind of its cause, if that matches the filter.
     See `group_by_kind` for `hide_text`.
     """
-
-    def scan_shard(prefix: str) -> Flow[_Scan]:
-        share = math.ceil(MAX_SCANNED / shards.layout.in_use)
-        return _scan_newest(prefix, codec, max(share, MIN_SCANNED_PER_SHARD))
-
-    scans = yield from read_shards(shards, scan_shard, skipped)
-    shard_count = shards.layout.in_use
-    matches = [
-        replace(letter, entry=with_shard(letter.entry, shard, shard_count))
-        for shard, scan in scans.items()
-        for letter in scan.letters
-        if selection.lets_through(letter)
-    ]
+    known = yield from read_known_letters(shards, codec, skipped)
+    matches = [letter for letter in known.letters if selection.lets_through(letter)]
+    if joins_followers:
+        followers = {letter.entry for letter in known.find_followers(matches)}
+        matches = [letter for letter in matches if letter.entry not in followers]
     matches.sort(key=attrgetter("died_at"), reverse=True)
     ranked = group_by_kind(matches, attrgetter("message.name"), hide_text=hide_text)
     kinds = tuple(
-        _build_kind(letters, description, selection, hide_text=hide_text)
+        _build_kind(letters, description, selection, known, hide_text=hide_text)
         for (_name, description), letters in ranked[start:][:limit]
     )
     return DeadLetterSummary(
         kinds=kinds,
         kind_count=len(ranked),
-        scanned=sum(len(scan.letters) for scan in scans.values()),
-        total=sum(scan.total for scan in scans.values()),
-        is_complete=not skipped and not any(scan.has_more for scan in scans.values()),
+        scanned=len(known.letters),
+        total=known.total,
+        is_complete=known.is_complete,
+        groups=frozenset(known.by_group),
     )
 
 
@@ -138,7 +131,12 @@ def find_dead_letters(
 
 
 def _build_kind(
-    letters: Sequence[DeadLetter], description: str, base: DeadLetterFilter, *, hide_text: bool
+    letters: Sequence[DeadLetter],
+    description: str,
+    base: DeadLetterFilter,
+    known: KnownLetters,
+    *,
+    hide_text: bool,
 ) -> DeadLetterKind:
     latest = letters[0]
     selection = DeadLetterFilter(topic=latest.message.name, error=base.error)
@@ -146,38 +144,16 @@ def _build_kind(
         selection = replace(selection, origin=description)
     else:
         selection = replace(selection, error_kind=description)
+    followers = known.find_followers(letters)
     return DeadLetterKind(
+        followers=tuple(letter.entry for letter in followers),
+        preview=known.preview([*letters, *followers], is_exact=True),
         entries=tuple(letter.entry for letter in letters),
         first_at=min(letter.first_died_at or letter.died_at for letter in letters),
         samples=tuple(pick_samples(letters)),
         exception=latest.origin.partition(" ")[0] or get_exception_class(latest.error),
         selection=selection,
     )
-
-
-def _read_page(
-    prefix: str, codec: Codec, newest: str, oldest: str, limit: int = MAX_SCANNED
-) -> Flow[_Scan]:
-    limit = min(limit, MAX_READ_PER_CALL)
-    reply = yield calls.dead_letters.letters(
-        prefix, newest, oldest, limit, newest_first=True, decode=list, with_tracebacks=False
-    )
-    total, _rows, has_more, *_ = reply
-    return _Scan(dead_letters_decoder(codec)(reply).letters, total, bool(has_more))
-
-
-def _scan_newest(prefix: str, codec: Codec, limit: int) -> Flow[_Scan]:
-    letters: tuple[DeadLetter, ...] = ()
-    total, has_more = 0, False
-    for _ in range(MAX_CALLS):
-        newest = f"({letters[-1].entry}" if letters else "+"
-        page = yield from _read_page(prefix, codec, newest, "-", limit - len(letters))
-        letters += page.letters
-        total = total or page.total  # Later pages also count dead letters that are too new.
-        has_more = page.has_more and len(letters) < total
-        if not has_more or len(letters) >= limit:
-            break
-    return _Scan(letters, total, has_more)
 
 
 def _find_in_shard(
@@ -194,7 +170,7 @@ def _find_in_shard(
         [(newest, oldest)] = DeadLetterFilter(since=since, until=until).stretches(newest_first=True)
         if last_read and last_read.entered_at < until:
             newest = f"({last_read.entry}"
-        page = yield from _read_page(prefix, codec, newest, oldest)
+        page = yield from read_page(prefix, codec, newest, oldest)
         by_id = {letter.message.id: letter for letter in page.letters}
         for run in pending:
             # After a redrive, the dead letter belongs to a later run of the same message.

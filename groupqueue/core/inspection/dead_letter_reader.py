@@ -23,6 +23,7 @@ from groupqueue.core.inspection.dead_letters import (
     DeadLetterFilter,
     DeadLetterPage,
     dead_letters_decoder,
+    get_order,
     validate_filter_type,
 )
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
@@ -38,6 +39,8 @@ class DeadLetterRef(NamedTuple):
     entry: str
     group: str
     message_id: str
+    order: int = 0
+    """See `get_order`."""
 
 
 class DeadLetterScan(NamedTuple):
@@ -207,7 +210,10 @@ class DeadLetterReader:
         refs: list[DeadLetterRef] = []
         while self.has_more:
             page = yield from self.next_page()
-            refs += (DeadLetterRef(match.entry, match.group, match.message.id) for match in page)
+            refs += (
+                DeadLetterRef(match.entry, match.group, match.message.id, get_order(match))
+                for match in page
+            )
             if single_page:
                 break
         return refs

@@ -27,6 +27,8 @@ from groupqueue.core.messages import MILLISECOND, from_epoch_ms
 from groupqueue.core.validators import validate_string
 from groupqueue.exceptions import InvalidArgument
 
+_FOLLOWER_ERROR = b"queued behind failed message "  # See lua/dead_letters/_dead_letters.lua.
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeadLetter:
@@ -65,6 +67,8 @@ class DeadLetter:
     redriven: int = 0
     first_died_at: datetime.datetime | None = None
     origin: str = ""
+    _order: int = field(default=0, repr=False, compare=False)
+    _cause_id: str = field(default="", repr=False, compare=False)
 
     @property
     def entered_at(self) -> datetime.datetime:
@@ -92,6 +96,16 @@ class DeadLetterPage(NamedTuple):
         """A value for `DeadLetterFilter.until` that excludes anything newer than this page."""
         newest = max((letter.entered_at for letter in self.letters), default=None)
         return newest and newest + MILLISECOND
+
+
+def get_order(letter: DeadLetter) -> int:
+    """Return a number that sorts the dead letters of a group into their original order."""
+    return letter._order
+
+
+def get_cause_id(letter: DeadLetter) -> str:
+    """Return the id of the failed message behind which a follower was dead-lettered, or ""."""
+    return letter._cause_id
 
 
 def contains_text(text: str, substring: str | None) -> bool:
@@ -267,13 +281,17 @@ def _decode_dead_letter(entry: bytes, pairs: list[bytes], codec: Codec) -> DeadL
     # Tolerate missing fields, since another client may have written the entry.
     fields = dict(zip(pairs[::2], pairs[1::2], strict=True))
     entry_id = decode_text(entry)
-    redriven, _, first_ms = fields.get(b"redriven", b"").partition(b" ")
+    redriven, _, rest = fields.get(b"redriven", b"").partition(b" ")
+    first_ms, _, first_order = rest.partition(b" ")
+    order = decode_int(first_order) or decode_int(fields.get(b"order"))
+    error = fields.get(b"error", b"")
+    is_follower = fields.get(b"reason") == b"group" and error.startswith(_FOLLOWER_ERROR)
     return DeadLetter(
         entry=entry_id,
         group=fields.get(b"group", b"").decode(errors="surrogateescape"),
         tier=decode_int(fields.get(b"tier")),
         reason=decode_text(fields.get(b"reason", b"")),
-        error=decode_text(fields.get(b"error", b"")),
+        error=decode_text(error),
         deliveries=decode_int(fields.get(b"deliveries")),
         failures=decode_int(fields.get(b"failures")),
         died_at=from_epoch_ms(decode_int(fields.get(b"died")) or entry_sort_key(entry_id)[0]),
@@ -282,7 +300,17 @@ def _decode_dead_letter(entry: bytes, pairs: list[bytes], codec: Codec) -> DeadL
         redriven=decode_int(redriven),
         first_died_at=from_epoch_ms(decode_int(first_ms)) if decode_int(first_ms) else None,
         origin=decode_text(fields.get(b"origin", b"")),
+        _order=order or _estimate_order(entry_id, fields, decode_int(first_ms)),
+        _cause_id=decode_text(error.removeprefix(_FOLLOWER_ERROR)) if is_follower else "",
     )
+
+
+def _estimate_order(entry: str, fields: dict[bytes, bytes], first_ms: int) -> int:
+    """Return the order of an earlier release's entry, as lua/dead_letters/_redrives.lua does."""
+    if died_ms := first_ms or decode_int(fields.get(b"died")):
+        return died_ms * 1000 + (fields.get(b"reason") == b"group")
+    entry_ms, sequence = entry_sort_key(entry)
+    return entry_ms * 1000 + min(sequence, 999)
 
 
 def _exclusive_end(until: datetime.datetime) -> str:

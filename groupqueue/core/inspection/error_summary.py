@@ -143,6 +143,10 @@ class ErrorPage(NamedTuple):
     """A value for `HaltFilter.until` that excludes later halts, even if shard clocks differ."""
     keys: tuple[str, ...]
     """The key of each of the page's kinds; see `read_errors`."""
+    halted_groups: tuple[frozenset[str], ...]
+    """The names of the halted groups of each of the page's kinds."""
+    all_halted_groups: frozenset[str]
+    """The same across all pages."""
 
 
 def read_errors(
@@ -185,6 +189,8 @@ def read_errors(
         is_exact=is_exact,
         until=from_epoch_ms(min(scan.started_ms for scan in scans)),
         keys=tuple(make_key(_encode_identity(identity)) for identity, _rows in shown),
+        halted_groups=tuple(_get_halted_groups(kind_rows) for _identity, kind_rows in shown),
+        all_halted_groups=_get_halted_groups(rows),
     )
 
 
@@ -241,6 +247,10 @@ def find_retrying(prefix: str, topic: str, failed_ms: int) -> Flow[list[str]]:
         for row in (yield from _scan(prefix, sys.maxsize)).rows
         if topic in names(row.label) and not row.halted_ms and decode_int(row.last_ms) <= failed_ms
     ]
+
+
+def _get_halted_groups(rows: Iterable[_Row]) -> frozenset[str]:
+    return frozenset(decode_text(row.group) for row in rows if row.halted_ms)
 
 
 def _encode_identity(identity: Identity) -> bytes:

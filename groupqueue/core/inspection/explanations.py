@@ -177,6 +177,13 @@ def decode_explanation(reply: Any, shard: int | None = None, registry: Any = Non
     )
 
 
+def is_halted_by_later_message(view: GroupView) -> bool:
+    """Return whether a group's halt and error aren't its head's, which was redriven afterwards."""
+    return (
+        view.state == "halted" and view.held_reason == "redriven"
+    )  # HALT_REDRIVEN in the scripts.
+
+
 def describe_state(view: GroupView) -> str:
     """Return a human-readable explanation of a group's state."""
     if view.started:
@@ -189,11 +196,14 @@ def describe_state(view: GroupView) -> str:
         return f"topic {view.paused_topic!r} has been paused"
     if view.is_quarantined and view.state == "parked":
         return "its first message is quarantined, and is waiting for an isolation process"
+    halt = f"its first message failed permanently ({view.held_reason}); retry or skip it"
+    if is_halted_by_later_message(view):
+        halt = "a dead letter was redriven ahead of the failed message; a retry runs both in order"
     failures = "1 failure" if view.failures == 1 else f"{view.failures} failures"
     return {
         "leased": _describe_lease(view)
         + ("; the group will be paused when this delivery ends" if view.held_since else ""),
-        "halted": f"its first message failed permanently ({view.held_reason}); retry or skip it",
+        "halted": halt,
         "paused": "paused by an operator" + (f": {view.held_reason}" if view.held_reason else ""),
         "parked": f"waiting for the next attempt after {failures}"
         if view.failures

@@ -35,7 +35,8 @@ class BulkJob:
         kind: "resume" for halted groups, "retry" for groups that are waiting for a retry,
             "cancel" for waiting messages, or "redrive" or "drop" for dead letters.
         filter: A `HaltFilter` for "resume", a `HaltFilter` with only a `topic` for "retry" and
-            "cancel", otherwise a `DeadLetterFilter`.
+            "cancel", otherwise a `DeadLetterFilter`. For "cancel", `until` spares the messages
+            that were published later.
         per_second: Maximum number of groups or messages per second, or None for no limit.
             Unless `to_tail` is set, all of a group's dead letters are redriven at once, so the
             limit only holds on average.
@@ -66,9 +67,9 @@ class BulkJob:
                 f"a {self.kind} job requires a {_get_filter_class(self.kind).__name__}, got"
                 f" {self.filter!r}"
             )
-        if self.kind in ("retry", "cancel") and self.filter != HaltFilter(
-            topic=self.filter.topic or ""
-        ):
+        until = self.filter.until if self.kind == "cancel" else None
+        by_topic = HaltFilter(topic=self.filter.topic or "", until=until)
+        if self.kind in ("retry", "cancel") and self.filter != by_topic:
             raise InvalidArgument(f"a {self.kind} job selects by topic alone, got {self.filter!r}")
         calls.common.validate_per_second(self.per_second)
         if self.to_tail and self.kind != "redrive":

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import partial
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from groupqueue.core import calls
@@ -24,6 +25,7 @@ from groupqueue.core.inspection.snapshot import (
 from groupqueue.core.operations import cancellation
 from groupqueue.core.operations.bulk_jobs import BulkJob
 from groupqueue.core.shard_router import ShardOperation
+from groupqueue.exceptions import InvalidArgument
 
 # Stored in Redis and compared to recognize an interrupted redrive, so it must not change.
 PAUSE_REASON = "its dead letters are being put back"
@@ -46,6 +48,8 @@ class Step(NamedTuple):
     """The groups that the step affects, for the audit log."""
     removed_ids: Collection[str] = ()
     """The ids of the messages that the step deletes."""
+    order: int = 0
+    """For a redrive to the front, the order of its last message; see `get_order`."""
 
     @property
     def message_ids(self) -> list[str]:
@@ -168,8 +172,21 @@ def _split_by_group(refs: Iterable[DeadLetterRef]) -> dict[str, list[DeadLetterR
 
 def _redrive_step(refs: Sequence[DeadLetterRef], *, to_tail: bool = False) -> Step:
     messages = [(ref.group, ref.message_id) for ref in refs]
-    run = partial(calls.dead_letters.redrive, entries=[ref.entry for ref in refs], to_tail=to_tail)
-    return Step(run, len(refs), messages, dict(messages).keys())
+    run = partial(_redrive, refs, to_tail=to_tail)
+    order = 0 if to_tail else max((ref.order for ref in refs), default=0)
+    return Step(run, len(refs), messages, dict(messages).keys(), order=order)
+
+
+def _redrive(refs: Sequence[DeadLetterRef], prefix: str, *, to_tail: bool = False) -> Flow[int]:
+    """Redrive up to 100 dead letters. That takes several calls if their groups are long."""
+    entries = [ref.entry for ref in refs]
+    redriven = 0
+    for _group in {ref.group for ref in refs}:  # Each call completes at least one group.
+        count = yield calls.dead_letters.redrive(prefix, entries, to_tail=to_tail)
+        redriven += count
+        if not count or redriven == len(entries):
+            break
+    return redriven
 
 
 def _redrive_paused(
@@ -186,11 +203,17 @@ def _redrive_paused(
         explanation: Explanation = yield calls.inspection.explain(prefix, group, decode_explanation)
         owns_pause = explanation.group.held_reason == reason
     redriven = 0
-    # Each call prepends its messages, so start with the newest chunk.
-    for chunk in reversed(
-        list(calls.common.chunked(refs, calls.dead_letters.MAX_REDRIVEN_PER_CALL))
-    ):
-        redriven += yield calls.dead_letters.redrive(prefix, [ref.entry for ref in chunk])
+    ordered = sorted(refs, key=attrgetter("order"))
+    chunks = list(calls.common.chunked(ordered, calls.dead_letters.MAX_REDRIVEN_PER_CALL))
+    try:
+        for chunk in reversed(chunks):  # Each goes ahead of the last, so no call has to go deep.
+            redriven += yield from _redrive(chunk, prefix)
+    except (
+        InvalidArgument
+    ):  # The first chunk was refused. The earlier messages must be able to run.
+        if owns_pause:
+            yield calls.operations.resume(prefix, group)
+        raise
     if owns_pause:
         yield calls.operations.resume(prefix, group)
     return redriven

@@ -18,6 +18,11 @@ def count_purgeable(group: GroupView) -> int:
     return group.depth + min(group.started, MAX_IN_PROGRESS_PER_CALL)
 
 
+def count_waiting(group: GroupView) -> int:
+    """Return how many of those messages aren't running. A batch counts as one running message."""
+    return max(0, count_purgeable(group) - group.in_flight - bool(group.token))
+
+
 def resume_topic(prefix: str, topic: str) -> Flow[bool]:
     """End a shard's pause of a topic, and make the groups that were waiting for it due."""
     was_paused: bool = yield calls.operations.resume_topic(prefix, topic)
@@ -27,13 +32,20 @@ def resume_topic(prefix: str, topic: str) -> Flow[bool]:
     return was_paused
 
 
-def purge_group(prefix: str, group: str, cutoff: str | None = None) -> Flow[int]:
-    """Delete a group's messages, optionally up to a cutoff, and return the number deleted."""
+def purge_group(
+    prefix: str, group: str, cutoff: str | None = None, *, kept_ids: set[str] | None = None
+) -> Flow[int]:
+    """Delete a group's messages, optionally up to a cutoff, and return the number deleted.
+
+    If `kept_ids` is given, leased messages are kept, and their ids are added to it.
+    """
     if cutoff is not None:
-        return int((yield calls.operations.purge_to_cutoff(prefix, group, cutoff)))
+        call = calls.operations.purge_to_cutoff(prefix, group, cutoff, kept_ids=kept_ids)
+        return int((yield call))
     deleted = 0
     while True:
-        purged: calls.operations.PurgeResult = yield calls.operations.purge(prefix, [group])
+        purged: calls.operations.PurgeResult
+        purged = yield calls.operations.purge(prefix, [group], kept_ids=kept_ids)
         deleted += purged.messages
         if purged.messages < MAX_IN_PROGRESS_PER_CALL:
             return deleted

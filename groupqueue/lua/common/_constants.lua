@@ -29,6 +29,10 @@
 --@const CHANGE_EDITED "E"
 --@const CHANGE_REDRIVEN_TO_FRONT "R"
 --@const CHANGE_REDRIVEN_TO_TAIL "T"
+--@const CHANGE_ORDERED "O"
+
+-- The reason of a halt whose message is no longer the head, because a dead letter was redriven ahead of it.
+--@const HALT_REDRIVEN "redriven"
 
 -- The first letter of a control's name; see record_control and record_resume. A group or a topic may follow it.
 --@const CONTROL_STOP "S"

@@ -181,7 +181,6 @@ local function clear_group_state(shard, group, tier)
   redis.call("DEL", shard.prefix .. ":lock:" .. group, shard.prefix .. ":batch:" .. group,
     shard.prefix .. ":blame:" .. group)
   redis.call("ZREM", shard.prefix .. ":ready:" .. tier, group)
-  redis.call("HDEL", shard.prefix .. ":prio", group)
   redis.call("HDEL", shard.prefix .. ":holders", group)
   clear_head_state(shard, { group })
   -- Version 0.1 workers can leave these fields orphaned.
@@ -189,7 +188,8 @@ local function clear_group_state(shard, group, tier)
   redis.pcall("HDEL", shard.prefix .. ":unhandled", group)
   redis.pcall("HDEL", shard.prefix .. ":details", group)
   clear_halt(shard, group)
-  keep_width_if_active(shard, group) -- Deletes the concurrency limit, unless the group still has subgroups.
+  local has_subgroups = keep_width_if_active(shard, group) -- Otherwise, this deletes the concurrency limit.
+  if not has_subgroups then redis.call("HDEL", shard.prefix .. ":prio", group) end
   local remaining = 0
   release_slot(shard, group, remaining) -- Unconditional, because a manual edit may have cleared the `wide` flag.
   reduce_or_clear_doom(shard, group) -- Without a count, this ends any dead-lettering of the whole group.

@@ -9,6 +9,13 @@ local function is_halt_record(record)
   return string.sub(record, 1, 6) == "halted"
 end
 
+--@define is_halted_by_later_message
+-- Return whether a record is that of a halt whose message is no longer the head, because of a redrive. The group's error
+-- is then that message's too.
+local function is_halted_by_later_message(record)
+  return string.match(record or "", "^halted %d+ ([^\n]*)") == HALT_REDRIVEN
+end
+
 --@define parse_pause_record
 -- Return a table with these fields:
 --   is_halted  whether the group is halted

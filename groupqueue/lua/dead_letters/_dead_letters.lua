@@ -19,7 +19,7 @@ local MAX_WITH_TRACEBACK = 10000 -- To save memory, a stream of this length gets
 -- Return a dead letter's optional fields as {name, value, …}:
 --   width      the limit of a concurrent group, which a redrive restores
 --   traceback  everything after the first line of `details`
---   redriven   "<number of redrives> <time of the first dead-lettering>"; see `redrive`
+--   redriven   the value of `redriven:<id>`; see dead_letters/_redrives.lua
 -- A key that is missing or has the wrong type yields no string, so its field is left out.
 local function get_optional_fields(shard, group, parent, id, details)
   local fields = {}
@@ -46,10 +46,12 @@ local function dead_letter(shard, group, tier, reason, error_text, details)
   local element = redis.call("LINDEX", list, 0)
   local parent = get_parent_group(group) or group -- A subgroup's message is recorded under its concurrent group.
   local id = string.sub(element, 1, ID_LENGTH)
+  shard.dead_letter_us = (shard.dead_letter_us or shard.now_us) + 1 -- One script can dead-letter several messages.
   local fields = {
     "group", parent,
     "tier", tier,
     "element", element,
+    "order", format_int(shard.dead_letter_us),
     "reason", reason,
     "error", error_text,
     "deliveries", redis.call("HGET", prefix .. ":attempts", group) or "0",

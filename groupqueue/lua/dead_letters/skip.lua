@@ -27,6 +27,7 @@
 --@include watch_group
 --@include is_cancelled
 --@include record_cancelled
+--@include is_halted_by_later_message
 local requested_group = ARGV[1]
 local id = ARGV[2]
 local operation = ARGV[3]
@@ -47,6 +48,8 @@ if is_cancelled(head) then
   record_cancelled(shard, group, head, { state = "ended" })
   redis.call("LPOP", prefix .. ":q:" .. group)
 else
+  local halt = shard.size.paused > 0 and redis.call("HGET", prefix .. ":paused", group)
+  if is_halted_by_later_message(halt) then clear_head_state(shard, { group }) end
   local last_error = shard.size.errors > 0 and redis.call("HGET", prefix .. ":errors", group)
   local ok, error_text = dead_letter(shard, group, tier, "skipped", last_error or "")
   if not ok then error(error_text, 0) end

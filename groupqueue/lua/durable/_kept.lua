@@ -122,6 +122,7 @@ end
 --   D  dead-lettered          the dead letter's fields; see encode_fields
 --   R  redriven to the front  the script's time in µs
 --   T  redriven to the tail   the same
+--   O  follows each R         the message's order; see dead_letters/_redrives.lua. Earlier releases ignore this kind
 --   E  edited                 the new body
 --   S  rescheduled            the new due time in ms
 -- Invariants: a key of the wrong type raises no error, because the caller has already written.

@@ -11,7 +11,7 @@
 -- ARGV[7] count     integer  number of messages, 0..500, in the order in which they joined their groups
 -- then per message:
 --   group      string
---   options    "<position> <tier> <due ms or 0> <hold: 0 or 1> <width or 0> <dedup end or 0> <failed head's id> <digest>"
+--   options    "<position> <tier> <due ms or 0> <hold: 0 or 1> <width or 0> <dedup end or 0> <order or 0> <failed head's id> <digest>"
 --   element    the stored message
 --   dedup_key  string or ""
 --   dead       the fields of a dead letter (see record_dead_letter in durable/_kept.lua), or ""
@@ -20,7 +20,7 @@
 -- `restoring`. Controls are restored before messages. A message with a failed head's id is marked for dead-lettering.
 -- A kept row is the database's copy of an unfinished message. `kept:<database>` has the ids that the shard accepted.
 -- A position is a number that orders a group's rows, and a width is a group's concurrency limit. Controls are the
--- queue's stop, pauses and rate limits.
+-- queue's stop, pauses and rate limits. Only a redriven message has an order; see dead_letters/_redrives.lua.
 --@include open_shard
 --@include read
 --@include format_int
@@ -41,6 +41,7 @@
 --@lazy mark_for_migration
 --@include apply_controls
 --@include set_flag
+--@lazy save_redriven
 local FIRST_ROW_ARGUMENT = 8
 local ARGUMENTS_PER_ROW = 5
 -- A partly restored group is postponed, so that a coalescing handler sees a superseded message together with the one
@@ -68,8 +69,8 @@ local has_layout = read("GET", prefix .. ":layout")
 local function parse_row(offset)
   local group, options, element, dedup_key, dead = unpack(ARGV, offset, offset + ARGUMENTS_PER_ROW - 1)
   -- A digest's leading * only matters when publishing, and isn't stored.
-  local position, tier, due, hold, width, dedup_end_ms, failed_head_id, digest =
-    string.match(options, "^(%d+) (%d) (%d+) (%d) (%d+) (%d+) (%x*) %*?(.*)$")
+  local position, tier, due, hold, width, dedup_end_ms, order, failed_head_id, digest =
+    string.match(options, "^(%d+) (%d) (%d+) (%d) (%d+) (%d+) (%d+) (%x*) %*?(.*)$")
   local id = string.sub(element, 1, ID_LENGTH)
   local row = { id = id, group = group, element = element, position = tonumber(position), tier = tier,
     hold = hold == "1", dedup_end_ms = tonumber(dedup_end_ms), digest = digest }
@@ -77,6 +78,7 @@ local function parse_row(offset)
   -- The other fields are nil unless they apply.
   if tonumber(due) > shard.now_ms then row.due = due end
   if width ~= "0" then row.width = width end
+  if order ~= "0" then row.order = tonumber(order) end
   if dead ~= "" then row.dead = dead end
   if failed_head_id ~= "" then row.failed_head_id = failed_head_id end
   if dedup_key ~= "" then row.dedup_key = dedup_key end
@@ -175,6 +177,10 @@ local function restore_messages(lost)
       restore_dead_letter(row)
     elseif row.due then
       restore_schedule(row)
+    end
+    if row.order then
+      local redrives = 1 -- The row doesn't have the number.
+      save_redriven(shard, row.id, redrives, math.floor(row.order / 1000), row.order)
     end
     if row.dedup_key and row.dedup_end_ms > shard.now_ms then restore_dedup_key(row) end
   end

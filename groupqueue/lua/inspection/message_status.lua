@@ -17,6 +17,7 @@
 --@include get_batch_size
 --@include get_failure_count
 --@include is_halted_group
+--@include is_halted_by_later_message
 --@include is_cancelled
 --@include get_cancelled_outcome
 local shard = open_shard(KEYS[1], { "failures", "errors", "paused", "scheduled:data" })
@@ -52,6 +53,7 @@ local function describe_message(group, id)
   local name = get_lease_name(shard, group, id) -- The message's subgroup if it has one, otherwise its group.
   local position, is_complete = find_in_group(shard, name, id)
   if not position then return { get_missing_status(name, id, is_complete), "" } end
+  if is_halted_by_later_message(redis.call("HGET", prefix .. ":paused", name)) then return { "waiting", "" } end
   local last_error = ""
   if position == 1 then last_error = redis.call("HGET", prefix .. ":errors", name) or "" end -- Only a head has one.
   return { get_queued_status(name, id, position), last_error }

@@ -71,6 +71,34 @@ local function checksum_id(element)
   return checksum
 end
 
+--@define count_leased
+-- Return how many of the first messages of a group or subgroup are leased.
+--@include try_read
+--@include get_batch_size
+local function count_leased(shard, group)
+  if redis.call("EXISTS", shard.prefix .. ":lock:" .. group) == 0 then return 0 end
+  local depth = try_read("LLEN", shard.prefix .. ":q:" .. group) or 0
+  return math.min(depth, get_batch_size(shard, group))
+end
+
+--@define delete_behind_lease
+-- Delete the messages that follow a group's `leased` first ones, up to the position `last`, and return their number.
+-- The lease and the head's state remain. `trim(count)` must remove that many messages from the front of the list.
+-- Append the ids of the leased messages up to `last` to `kept_ids`.
+--@include get_tier
+--@include increment
+--@include format_int
+local function delete_behind_lease(shard, group, leased, last, trim, kept_ids)
+  local list = shard.prefix .. ":q:" .. group
+  local elements = redis.call("LRANGE", list, "0", format_int(leased - 1))
+  for position = 1, math.min(leased, last) do table.insert(kept_ids, string.sub(elements[position], 1, ID_LENGTH)) end
+  if last <= leased then return 0 end
+  trim(last)
+  for index = #elements, 1, -1 do redis.call("LPUSH", list, elements[index]) end
+  increment(shard.prefix .. ":backlog", get_tier(shard, group), format_int(leased - last))
+  return last - leased
+end
+
 --@define delete_group
 -- Delete the list and state of a group or subgroup, and return the number of messages.
 --@include get_tier

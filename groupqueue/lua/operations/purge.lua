@@ -1,9 +1,10 @@
--- purge: delete all messages of the given groups, including leased ones.
+-- purge: delete all messages of the given groups, or all that aren't leased.
 -- FLAGS allow-oom
 -- KEYS[1] prefix  routing key of the shard
--- ARGV[1] count   integer  number of groups, 1..100
+-- ARGV[1] leased  keep | delete  what happens to leased messages and their leases
+-- ARGV[2] count   integer        number of groups, 1..100
 -- then per group: group
--- Reply {non-empty groups, messages deleted}
+-- Reply {groups with deleted messages, messages deleted, {id of a leased message that was kept, …}}
 -- Invariants: lists are deleted with UNLINK, which does not block the server. Settling a purged message
 -- returns "stale". Pauses are kept. A call scans 1,000 holding messages across all groups; any other records are
 -- removed when they are due. It deletes at most 1,000 subgroups, so the caller repeats it for more.
@@ -21,15 +22,19 @@
 --@include get_subgroups
 --@include delete_scheduled
 --@include each_pair
+--@include count_leased
+--@include delete_behind_lease
 local MAX_SCANNED = 1000
 
-local count = tonumber(ARGV[1])
-local groups = { unpack(ARGV, 2, count + 1) }
+local keeps_leased = ARGV[1] == "keep"
+local count = tonumber(ARGV[2])
+local groups = { unpack(ARGV, 3, count + 2) }
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused",
   "scheduled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
 local is_purged = {} -- The groups and subgroups that this call has deleted.
 local purged_subgroups = 0
+local kept_ids = {}
 
 -- Delete the scheduling records of holding messages in purged groups.
 local function delete_holds()
@@ -57,13 +62,22 @@ local function delete_stray_slots(parent)
   offer_slot(shard, parent) -- If no members remain, this deletes the group's width and tier.
 end
 
+-- Delete the messages of a group or subgroup, and return their number.
+local function delete_messages(name)
+  local leased = keeps_leased and count_leased(shard, name) or 0
+  if leased == 0 then return delete_group(shard, name) end
+  local list = prefix .. ":q:" .. name
+  local depth = redis.call("LLEN", list)
+  return delete_behind_lease(shard, name, leased, depth, function() redis.call("UNLINK", list) end, kept_ids)
+end
+
 -- Delete a group and its subgroups, and return the number of their messages.
 local function purge_group(group)
-  local deleted = delete_group(shard, group)
+  local deleted = delete_messages(group)
   is_purged[group] = true
   for _, subgroup in ipairs(get_subgroups(shard, group)) do
     if purged_subgroups == MAX_SCANNED then break end
-    deleted = deleted + delete_group(shard, subgroup)
+    deleted = deleted + delete_messages(subgroup)
     is_purged[subgroup] = true
     purged_subgroups = purged_subgroups + 1
   end
@@ -83,4 +97,4 @@ for _, group in ipairs(groups) do
 end
 if shard.size.holding > 0 then delete_holds() end
 increment_stat(shard, "purged", messages)
-return { non_empty_groups, messages }
+return { non_empty_groups, messages, kept_ids }

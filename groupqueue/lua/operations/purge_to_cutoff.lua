@@ -4,8 +4,9 @@
 -- ARGV[1] group      string
 -- ARGV[2] cutoff     string  from `explain`; see get_purge_cutoff
 -- ARGV[3] operation  string  unique id, used to detect retries
--- Reply {messages deleted}; 0 if the messages can no longer be told apart from later messages, or if there are too
---   many of both kinds to separate them in one call
+-- ARGV[4] leased     keep | delete  what happens to leased messages and their leases
+-- Reply {messages deleted, {id of a leased message that was kept, …}} | {0} if the messages can no longer be told apart
+--   from later messages, or if there are too many of both kinds to separate them in one call. A retry gets no ids.
 -- Invariants: the cutoff identifies the group's last message at the time, and "covers" everything up to that message.
 -- Only a redrive can insert other messages before it. The search for it reads at most 1,000 messages or 4 MB. The
 -- scheduling records of holding messages beyond the first 1,000 are removed when they are due.
@@ -30,6 +31,8 @@
 --@include is_repeated
 --@include record_call
 --@include parse_purge_cutoff
+--@include count_leased
+--@include delete_behind_lease
 local MAX_SEARCHED = 1000
 local MAX_SEARCHED_BYTES = 4194304
 local MAX_MOVED = 10000
@@ -39,6 +42,7 @@ local PUSH_CHUNK_SIZE = 1000
 local group = ARGV[1]
 local cutoff = parse_purge_cutoff(ARGV[2])
 local operation = ARGV[3]
+local keeps_leased = ARGV[4] == "keep"
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused",
   "scheduled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
@@ -125,11 +129,9 @@ local function trim_list(covered)
 end
 
 -- Delete the covered messages of the list, with the head's lease and state. Any later messages become due.
-local function delete_covered(covered, ids)
+local function delete_covered(covered)
   local tier = get_tier(shard, group)
   trim_list(covered)
-  -- A message that was published with `hold` is in the list, but also has scheduling records.
-  if shard.size.holding > 0 then delete_scheduled(shard, ids) end
 
   -- The lease, crash evidence, counters and halt all belonged to the deleted head.
   redis.call("DEL", prefix .. ":lock:" .. group, prefix .. ":batch:" .. group, prefix .. ":blame:" .. group)
@@ -154,11 +156,25 @@ local ids = read_first_ids(covered)
 local subgroups = get_subgroups(shard, group)
 if may_include_redriven(covered, ids, subgroups) or is_too_large_to_trim(covered) then return { 0 } end
 
-if covered > 0 then delete_covered(covered, ids) end
-if covered < current.depth then wake_worker(shard) end
 local deleted = covered
-for _, subgroup in ipairs(subgroups) do deleted = deleted + delete_group(shard, subgroup) end
+local kept_ids = {}
+local leased = keeps_leased and count_leased(shard, group) or 0
+if leased > 0 then
+  deleted = delete_behind_lease(shard, group, leased, covered, trim_list, kept_ids)
+elseif covered > 0 then
+  delete_covered(covered)
+end
+-- A message that was published with `hold` is in the list, but also has scheduling records.
+if covered > 0 and shard.size.holding > 0 then delete_scheduled(shard, ids) end
+if covered < current.depth then wake_worker(shard) end
+for _, subgroup in ipairs(subgroups) do
+  if keeps_leased and count_leased(shard, subgroup) > 0 then
+    table.insert(kept_ids, string.sub(subgroup, -ID_LENGTH))
+  else
+    deleted = deleted + delete_group(shard, subgroup)
+  end
+end
 increment_stat(shard, "purged", deleted)
 -- Store the count in place of a sequence number, so that a retry can give the same reply.
 if deleted > 0 then record_call(shard, operation, format_int(deleted)) end
-return { deleted }
+return { deleted, kept_ids }

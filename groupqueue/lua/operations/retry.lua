@@ -4,6 +4,7 @@
 -- ARGV[1] group      string
 -- ARGV[2] operation  string  unique id, used to detect retries
 -- ARGV[3] failed_ms  integer or ""  if given, only end this group's own backoff, after a failure at or before this time
+-- ARGV[4] id         string  if given, only retry if this is the group's head or one of its subgroups
 -- Reply {"ok"} | {"not retryable"} | {"repeated"}
 -- Invariants: leases, holds and rate limits are respected, and so is the pause of a group that is not halted.
 -- Up to 1,000 subgroups are retried with their parent, halted ones first.
@@ -24,18 +25,24 @@
 --@include is_repeated
 --@include record_call
 --@include watch_group
+--@include get_lease_name
 local ONLY_CALL = "1" -- The sequence number for detecting retries. This operation has just one call.
 local MAX_RETRIED = 1000
 
 local group = ARGV[1]
 local operation = ARGV[2]
 local failed_ms = tonumber(ARGV[3])
+local id = ARGV[4]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "paused",
   "scheduled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
 if is_repeated(shard, operation, ONLY_CALL) then return { "repeated" } end
 local is_paused_or_halted = redis.call("HEXISTS", prefix .. ":paused", group) == 1
 if is_paused_or_halted and not is_halted_group(shard, group) then return { "not retryable" } end
+if id ~= "" then
+  local head = read("LINDEX", prefix .. ":q:" .. get_lease_name(shard, group, id), 0) or ""
+  if string.sub(head, 1, ID_LENGTH) ~= id then return { "not retryable" } end
+end
 local next_allowed_us = tonumber(get_next_allowed_us(shard, group))
 
 -- Return whether a group or subgroup is halted, failing or parked, and isn't waiting for a lease, hold or rate limit.

@@ -11,6 +11,7 @@
 -- Invariants: read-only. At most the first 1,000 messages of the group are searched.
 --@include open_shard
 --@include is_halt_record
+--@include is_halted_by_later_message
 --@lazy check_id_route
 --@include reset_read_budget
 --@include try_read
@@ -63,7 +64,7 @@ local function locate_message(group, record)
   if head_id == id then
     record[TASK_RECORD_BODY] = string.sub(head, BODY_START) -- An operator may have edited the arguments.
     local pause_record = redis.call("HGET", prefix .. ":paused", group) or ""
-    if is_halt_record(pause_record) then return "halted" end
+    if is_halt_record(pause_record) and not is_halted_by_later_message(pause_record) then return "halted" end
     return "head"
   end
   -- To keep polling cheap in a long group, assume that a task newer than the head is still waiting unless it has

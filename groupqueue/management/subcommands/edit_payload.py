@@ -21,11 +21,13 @@ from groupqueue.management.base import (
     render_result,
 )
 from groupqueue.management.output import identifier
+from groupqueue.management.subcommands.consequences import format_call, join_lines
 from groupqueue.management.subcommands.publish.incremental_readers import (
     describe_limit,
     get_max_record_length,
 )
 from groupqueue.queues import Queue
+from groupqueue.reports.effects import GroupEffects
 
 
 def _edit(queue: Queue, options: Options) -> Output:
@@ -92,7 +94,8 @@ def _prompt(queue: Queue, options: Options) -> str:
     revision = edit_payload.revise(queue, message, change)
     question = f"Save the payload and retry message {identifier(options['id'])}?"
     consequence = "If the retry succeeds, the group's later messages will run."
-    return "\n".join(filter(None, (revision.diff, revision.warning, consequence, question)))
+    undone = GroupEffects(queue, options["group"]).start().warn(format_call)
+    return join_lines(revision.diff, revision.warning, consequence, undone, question)
 
 
 def _add_arguments(parser: CommandParser) -> None:

@@ -13,7 +13,7 @@ from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.conf import get_config
 from groupqueue.core import json_output
 from groupqueue.core.display_names import TASK_TOPICS, abbreviate_ungrouped
-from groupqueue.core.inspection.explanations import Explanation
+from groupqueue.core.inspection.explanations import Explanation, is_halted_by_later_message
 from groupqueue.core.inspection.inactive_message_finder import Query
 from groupqueue.core.inspection.stored_messages import MessagePage, StoredMessage
 from groupqueue.core.inspection.totals import read_totals
@@ -165,7 +165,7 @@ def _format_messages(explanation: Explanation, page: MessagePage) -> str:
 
 def _get_message_state(explanation: Explanation, index: int, message: StoredMessage) -> str:
     view = explanation.group
-    if message.id == explanation.halted_id:
+    if message.id == explanation.halted_id and not is_halted_by_later_message(view):
         return "halted"
     if index < view.started:
         return "running" if view.in_flight == view.started else "started"
@@ -247,6 +247,9 @@ def _advise_on_group(queue: str, explanation: Explanation, page: MessagePage) ->
 def _advise_on_halt(queue: str, explanation: Explanation, page: MessagePage) -> Iterator[str]:
     view = explanation.group
     noun = "task" if view.topic in TASK_TOPICS else "message"
+    if is_halted_by_later_message(view):
+        yield from _suggest("Fix the cause, then retry the group:", queue, "retry", view.group)
+        return
     failed = f"{noun}s" if view.halted > 1 else noun
     yield from _suggest(
         f"Fix the cause, then retry the failed {failed}:", queue, "retry", view.group

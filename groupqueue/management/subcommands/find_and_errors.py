@@ -112,6 +112,7 @@ def errors(queue: Queue, options: Options) -> Output:
             DeadLetterFilter(topic=selection.topic, error=selection.error),
             start=start,
             limit=options["limit"],
+            joins_followers=not options["json"],  # There, the counts add up to all dead letters.
         )
     )
     text = format_errors(page)
@@ -165,6 +166,9 @@ def _format_dead_letters(summary: DeadLetterSummary) -> str:
         if kind.origin:
             lines.append(f"  {printable(kind.origin)}")
         lines += (f"    {excerpt(sample.error)}" for sample in kind.samples[1:])
+        if kind.followers:
+            followers = output.pluralize(len(kind.followers), "later step")
+            lines.append(f"  and {followers}, dead-lettered behind these with the reason 'group'")
     if len(rows) < summary.kind_count:
         lines.append(
             f"showing {len(rows):,} of {summary.kind_count:,} errors; use --start to see the others"

@@ -6,6 +6,7 @@ The changes themselves are made by `groupqueue.actions`.
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 from django.core.management.base import CommandParser
 
@@ -23,8 +24,11 @@ from groupqueue.actions.base import ActionContext, ActionResult
 from groupqueue.common.command_lines import format_command_line
 from groupqueue.core.calls.common import MAX_LISTED_PER_CALL
 from groupqueue.core.inspection.dead_letter_ids import NO_ENTRY
+from groupqueue.core.inspection.dead_letters import DeadLetterFilter
+from groupqueue.core.inspection.error_summary import read_errors
+from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.inspection.topic_messages import read_unfinished
-from groupqueue.core.operations.groups import count_purgeable
+from groupqueue.core.operations.groups import count_purgeable, count_waiting
 from groupqueue.management import arguments
 from groupqueue.management.base import Options, Subcommand, action_handler
 from groupqueue.management.output import excerpt, identifier, pluralize
@@ -33,8 +37,12 @@ from groupqueue.management.subcommands.consequences import (
     ARGUMENTS_REMAIN,
     GROUPS_CONTINUE,
     append_consequence,
-    describe_continuation,
+    ask_about_undone_step,
+    format_call,
+    join_lines,
     look_up,
+    perform,
+    show_effect,
 )
 from groupqueue.management.subcommands.edit_payload import EDIT
 from groupqueue.management.subcommands.outbox import KEPT_ROWS, OUTBOX_DELETE, OUTBOX_RETRY, RELAY
@@ -45,9 +53,25 @@ from groupqueue.management.subcommands.results import DROP_RESULTS
 from groupqueue.management.subcommands.runs import RUN_AGAIN
 from groupqueue.management.tables import MAX_LOOKUP_CALLS
 from groupqueue.queues import Queue
+from groupqueue.reports.effects import (
+    Effect,
+    GroupEffects,
+    describe_released,
+    read_arrival,
+    read_removal,
+    warn_about_resume,
+)
+from groupqueue.reports.redrives import (
+    describe_redrive,
+    read_groups_with_dead_letters,
+    read_preview,
+    warn_about_redrive,
+)
 from groupqueue.reports.topic_details import describe_unfinished
 
-_PURGED_GROUP_CONTINUES = "Messages that join the group later will run, unless it is paused."
+_PURGED_GROUP_CONTINUES = (
+    "Delayed messages, and others that join the group later, will run unless it is paused."
+)
 
 
 @action_handler
@@ -59,7 +83,8 @@ def _pause(context: ActionContext, options: Options) -> ActionResult:
 def _resume(context: ActionContext, options: Options) -> ActionResult:
     if options["group"] is not None:
         arguments.reject_bulk_options(options)
-        return groups.resume(context, options["group"])
+        resume = partial(groups.resume, context, options["group"])
+        return perform(_read_start(context.queue, options), options, resume)
     selection, per_second = arguments.get_halted_selection(options), options["per_second"]
     confirmed = options.get("confirmed_groups")
     if options["background"] and confirmed != []:
@@ -87,13 +112,17 @@ def _retry_topic(context: ActionContext, options: Options) -> ActionResult:
 @action_handler
 def _cancel_topic(context: ActionContext, options: Options) -> ActionResult:
     per_second = options["per_second"]
-    result = topics.submit_job(context, "cancel", options["topic"], per_second=per_second)
+    until = options.get("confirmed_until")
+    result = topics.submit_job(
+        context, "cancel", options["topic"], per_second=per_second, until=until
+    )
     return append_consequence(result, GROUPS_CONTINUE)
 
 
 @action_handler
 def _retry(context: ActionContext, options: Options) -> ActionResult:
-    return groups.retry(context, options["group"])
+    retry = partial(groups.retry, context, options["group"])
+    return perform(_read_start(context.queue, options), options, retry)
 
 
 @action_handler
@@ -118,8 +147,8 @@ def _set_tier(context: ActionContext, options: Options) -> ActionResult:
 
 @action_handler
 def _skip(context: ActionContext, options: Options) -> ActionResult:
-    continuation = _read_continuation(context.queue, options)
-    return append_consequence(groups.skip(context, options["group"], options["id"]), continuation)
+    skip = partial(groups.skip, context, options["group"], options["id"])
+    return perform(_read_removal(context.queue, options), options, skip)
 
 
 @action_handler
@@ -139,21 +168,34 @@ def _purge(context: ActionContext, options: Options) -> ActionResult:
 
 @action_handler
 def _cancel(context: ActionContext, options: Options) -> ActionResult:
-    continuation = _read_continuation(context.queue, options)
-    result = cancellation.cancel(context, options["id"], options["group"] or "")
-    return append_consequence(result, continuation)
+    cancel = partial(cancellation.cancel, context, options["id"], options["group"] or "")
+    return perform(_read_removal(context.queue, options), options, cancel)
 
 
 @action_handler
 def _reschedule(context: ActionContext, options: Options) -> ActionResult:
-    return scheduled_messages.reschedule(
-        context, options["id"], delay=options["delay"], eta=options["eta"]
-    )
+    due = {"delay": options["delay"], "eta": options["eta"]}
+    reschedule = partial(scheduled_messages.reschedule, context, options["id"], **due)
+    return perform(_read_arrival(context.queue, options), options, reschedule)
 
 
 @action_handler
 def _redrive(context: ActionContext, options: Options) -> ActionResult:
-    selection = arguments.get_dead_letter_selection(options)
+    selection = options.get("confirmed_selection") or arguments.get_dead_letter_selection(options)
+    preview = read_preview(context.queue, selection)
+    shown = options.get("confirmed_preview")
+    if shown is not None and not preview.was_shown(shown):
+        return bulk.refuse_redrive()
+    result = _run_redrive(context, selection, options)
+    if result.succeeded and shown is None:
+        for warning in warn_about_redrive(preview, format_call):
+            result = result.with_warning(warning)
+    return result
+
+
+def _run_redrive(
+    context: ActionContext, selection: DeadLetterFilter, options: Options
+) -> ActionResult:
     to_tail, per_second = options["to_tail"], options["per_second"]
     if options["background"]:
         return bulk.submit_job(
@@ -180,15 +222,16 @@ def _drop(context: ActionContext, options: Options) -> ActionResult:
     return bulk.drop(context, selection)
 
 
-def _read_continuation(queue: Queue, options: Options) -> str:
-    """Say what runs once a message is removed. Afterwards, that may already have finished."""
-    if options["json"]:
-        return ""
-    return describe_continuation(queue, look_up(queue, options["id"], options["group"] or ""))
+def _read_start(queue: Queue, options: Options) -> Effect:
+    return GroupEffects(queue, options["group"]).start()
 
 
-def _join(*lines: str) -> str:
-    return "\n".join(filter(None, lines))
+def _read_removal(queue: Queue, options: Options) -> Effect:
+    return read_removal(queue, look_up(queue, options["id"], options["group"] or ""))
+
+
+def _read_arrival(queue: Queue, options: Options) -> Effect:
+    return read_arrival(queue, look_up(queue, options["id"], ""))
 
 
 # Confirmation prompts ------------------------------------------------------------------
@@ -209,16 +252,17 @@ def _resume_prompt(queue: Queue, options: Options) -> str:
         return ""
     count = pluralize(len(halted), "halted group")
     rate = f" at {options['per_second']:g} per second" if options["per_second"] else ""
-    return _join(
+    return join_lines(
         "Each group retries its failed message, and then runs the later ones.",
+        warn_about_resume([view.group for view in halted], read_groups_with_dead_letters(queue)),
         f"Resume {count} ({bulk.describe_filter(selection)}){rate}?",
     )
 
 
 def _skip_prompt(queue: Queue, options: Options) -> str:
     message_id, group = identifier(options["id"]), identifier(options["group"])
-    return _join(
-        describe_continuation(queue, look_up(queue, options["id"], options["group"])),
+    return join_lines(
+        show_effect(_read_removal(queue, options), options),
         f"Move message {message_id} in group {group} to the dead letters?",
     )
 
@@ -226,10 +270,13 @@ def _skip_prompt(queue: Queue, options: Options) -> str:
 def _release_prompt(queue: Queue, options: Options) -> str:
     explanation = queue.explain(options["group"])
     options["confirmed_token"] = explanation.last_token
-    return (
+    effect = GroupEffects(queue, options["group"]).release()
+    return join_lines(
+        effect.describe(format_call),
+        effect.warn(format_call),
         f"Release the lease on group {identifier(options['group'])}"
         f" ({excerpt(explanation.reason)})? The current handler may keep running while the group"
-        " continues: with the same message, or with the next one if that message was cancelled."
+        " continues: with the same message, or with the next one if that message was cancelled.",
     )
 
 
@@ -237,7 +284,7 @@ def _purge_all_prompt(queue: Queue, options: Options) -> str:
     contents = options["confirmed_contents"] = purging.read_contents(queue)
     if not contents.messages:
         return ""
-    return _join(
+    return join_lines(
         f"Queue {queue.name} has {pluralize(len(contents.messages), 'message')}"
         f" ({contents.describe()}).",
         GROUPS_CONTINUE,
@@ -251,11 +298,12 @@ def _purge_prompt(queue: Queue, options: Options) -> str:
         return _purge_all_prompt(queue, options)
     explanation = queue.explain(options["group"])
     options["confirmed_cutoff"] = explanation.cutoff
-    depth, group = count_purgeable(explanation.group), identifier(options["group"])
-    if not depth:
+    if not count_purgeable(explanation.group):
         return ""
-    question = f"Delete {pluralize(depth, 'message')} in group {group}?"
-    return _join(_PURGED_GROUP_CONTINUES, ARGUMENTS_REMAIN, question)
+    remaining = GroupEffects(queue, options["group"]).describe_purge(format_call)
+    count = pluralize(count_waiting(explanation.group), "message")
+    question = f"Delete {count} in group {identifier(options['group'])}?"
+    return join_lines(*remaining, _PURGED_GROUP_CONTINUES, ARGUMENTS_REMAIN, question)
 
 
 def _cancel_prompt(queue: Queue, options: Options) -> str:
@@ -265,8 +313,8 @@ def _cancel_prompt(queue: Queue, options: Options) -> str:
         subject += f" ({identifier(details.name)})"
     is_stoppable = details.is_task and details.state == "running"
     may_be_task = details.is_task or not details.message
-    return _join(
-        describe_continuation(queue, details),
+    return join_lines(
+        show_effect(read_removal(queue, details), options),
         ARGUMENTS_REMAIN if may_be_task else "",
         f"Ask the running {subject} to stop?" if is_stoppable else f"Cancel {subject}?",
     )
@@ -276,10 +324,35 @@ def _cancel_topic_prompt(queue: Queue, options: Options) -> str:
     topic = options["topic"]
     codec = conf.get_config(queue.name).codec
     max_scanned = MAX_LOOKUP_CALLS * MAX_LISTED_PER_CALL
+    errors = queue.run(read_errors(queue.shards, None, HaltFilter(topic=topic)))
+    options["confirmed_until"] = errors.until
     read = read_unfinished(queue.shards, topic, codec, max_scanned, {}, has_halted=True)
     counts = describe_unfinished(queue.run(read))
     question = f"Cancel all waiting messages of {identifier(topic)}?"
-    return _join(counts, GROUPS_CONTINUE, ARGUMENTS_REMAIN, question)
+    released = describe_released(queue, topic, errors, format_call)
+    return join_lines(counts, GROUPS_CONTINUE, released, ARGUMENTS_REMAIN, question)
+
+
+def _start_warning(queue: Queue, options: Options) -> str:
+    if options["group"] is None:
+        return ""
+    return ask_about_undone_step(_read_start(queue, options), options)
+
+
+def _reschedule_warning(queue: Queue, options: Options) -> str:
+    return ask_about_undone_step(_read_arrival(queue, options), options)
+
+
+def _redrive_warning(queue: Queue, options: Options) -> str:
+    selection = arguments.get_dead_letter_selection(options)
+    selection = replace(selection, cutoff=selection.cutoff or queue.newest_entries())
+    preview = read_preview(queue, selection)
+    if not preview.passes_failure:
+        return ""
+    options["confirmed_selection"] = selection
+    options["confirmed_preview"] = preview.summary
+    warnings = warn_about_redrive(preview, format_call)
+    return join_lines(describe_redrive(preview), *warnings, "Redrive them?")
 
 
 def _drop_prompt(queue: Queue, options: Options) -> str:
@@ -290,7 +363,7 @@ def _drop_prompt(queue: Queue, options: Options) -> str:
         return ""
     options["confirmed_until"] = newest.until
     options["confirmed_cutoff"] = bulk.get_shard_cutoff(queue)
-    return _join(
+    return join_lines(
         f"The queue has {pluralize(newest.total, 'dead letter')}.",
         ARGUMENTS_REMAIN,
         f"Delete the selected dead letters ({bulk.describe_filter(selection)})?",
@@ -428,11 +501,13 @@ WRITE_SUBCOMMANDS = (
         add_arguments=_add_resume_arguments,
         get_prompt=_resume_prompt,
         needs_confirmation=lambda options: options["group"] is None,
+        get_warning=_start_warning,
     ),
     Subcommand(
         name="retry",
         help="Retry a group's failed task or message now.",
         handle=_retry,
+        get_warning=_start_warning,
         add_arguments=arguments.add_group,
     ),
     EDIT,
@@ -498,11 +573,12 @@ WRITE_SUBCOMMANDS = (
         name="redrive",
         help="Move dead letters back to their groups.",
         handle=_redrive,
+        get_warning=_redrive_warning,
         add_arguments=_add_redrive_arguments,
     ),
     Subcommand(
         name="purge",
-        help="Delete all messages in a group, or all waiting messages in the queue.",
+        help="Delete the waiting messages of a group, or of the whole queue.",
         handle=_purge,
         add_arguments=_add_purge_arguments,
         get_prompt=_purge_prompt,
@@ -525,6 +601,7 @@ WRITE_SUBCOMMANDS = (
         name="reschedule",
         help="Change when a scheduled message is due.",
         handle=_reschedule,
+        get_warning=_reschedule_warning,
         add_arguments=_add_reschedule_arguments,
     ),
     RUN_AGAIN,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from django.core.management.base import CommandParser
@@ -20,8 +21,10 @@ from groupqueue.management.base import (
     action_handler,
     allow_partial,
 )
+from groupqueue.management.subcommands.consequences import join_lines, look_up, perform, show_effect
 from groupqueue.management.tables import NAME_COLUMN
 from groupqueue.queues import Queue
+from groupqueue.reports.effects import read_arrival
 from groupqueue.reports.payload_visibility import get_visible_data
 from groupqueue.reports.runs import Run, describe_coverage, describe_no_runs, find_runs
 
@@ -80,11 +83,15 @@ def runs(queue: Queue, options: Options) -> Output:
 @action_handler
 def run_again(context: ActionContext, options: Options) -> ActionResult:
     """Enqueue a finished task again."""
-    return reruns.run_again(context, options["id"])
+    effect = read_arrival(context.queue, look_up(context.queue, options["id"], ""))
+    return perform(effect, options, partial(reruns.run_again, context, options["id"]))
 
 
-def _run_again_prompt(_queue: Queue, options: Options) -> str:
-    return f"Run task {output.identifier(options['id'])} again, repeating its effects?"
+def _run_again_prompt(queue: Queue, options: Options) -> str:
+    return join_lines(
+        show_effect(read_arrival(queue, look_up(queue, options["id"], "")), options),
+        f"Run task {output.identifier(options['id'])} again, repeating its effects?",
+    )
 
 
 def _format_row(run: Run) -> list[str]:

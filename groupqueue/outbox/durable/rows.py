@@ -30,6 +30,8 @@ from groupqueue.outbox.queries import MAX_BATCH_ROWS, Row
 MAX_KEY = 2**63 - 1
 NEVER_CHECKED = 0
 """The `checked` column of a new row."""
+REDRIVEN_JOINS = -(2**53)
+"""Added to a redriven message's order, so that `joins` sorts it ahead of all other messages."""
 
 _KEPT = KeptMessage._meta.db_table
 _PENDING = OutgoingMessage._meta.db_table
@@ -281,6 +283,7 @@ class KeptRows:
                 due_ms=kept.due_ms,
                 dead=bytes(kept.dead or b""),
                 failed_head=failed_head,
+                order=_get_order(kept.joins),
             )
         # If a crash of the database has undone a listed row, its key may now be another message's.
         return [found[row.message_id] for row in listed if row.message_id in found]
@@ -441,6 +444,11 @@ def _get_joins(position: int, due_ms: int, options: EnvelopeOptions | None) -> i
     if options and options.hold:  # A holding message joins at once, and waits inside its group.
         return position
     return max(position, due_ms * 1000)
+
+
+def _get_order(joins: int) -> int:
+    """Return a redriven message's order, or 0. Earlier releases stored only a negated time."""
+    return joins - REDRIVEN_JOINS if joins < REDRIVEN_JOINS // 2 else 0
 
 
 def _decode(name: bytes | memoryview) -> str:

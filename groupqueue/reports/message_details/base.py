@@ -9,7 +9,7 @@ from typing import Literal, NamedTuple
 from groupqueue import conf
 from groupqueue.core.display_names import TASK_TOPICS
 from groupqueue.core.inspection.dead_letters import DeadLetter
-from groupqueue.core.inspection.explanations import Explanation
+from groupqueue.core.inspection.explanations import Explanation, is_halted_by_later_message
 from groupqueue.core.inspection.message_finder import MessageLocation
 from groupqueue.core.inspection.message_status import FINAL_OUTCOMES
 from groupqueue.core.inspection.stored_messages import Scheduled, StoredMessage
@@ -124,7 +124,7 @@ class MessageDetails:
         """The last error and its traceback."""
         if self.dead_letter:
             return Failure(self.dead_letter.error, self.dead_letter.traceback)
-        if self.head:
+        if self.head and not is_halted_by_later_message(self.head.group):
             return Failure(self.head.group.last_error, self.head.traceback)
         if self.state == "declined" and self.task_attempts:
             return Failure(self.task_attempts[-1].error, self.task_attempts[-1].traceback)
@@ -167,11 +167,11 @@ class MessageDetails:
             return _UNQUEUED_ACTIONS[self.state]
         if not self.head or self.state not in _HEAD_ACTIONS:
             return ()  # The message waits behind others, or has left its group.
-        if self.head.state != "parked":
+        if self.head.state != "parked" and not is_halted_by_later_message(self.head.group):
             return _HEAD_ACTIONS[self.state]
         if self.head.group.paused_topic:
             return ("skip",)  # A retry would only park the group again.
-        # A message that is snoozed or postponed can be retried too.
+        # A message that is snoozed, postponed or ahead of a halt can be retried too.
         return _HEAD_ACTIONS["retrying"]
 
 

@@ -140,7 +140,7 @@ async def run_operations(recorder: CommandRecorder) -> dict[str, list[list[str]]
 def is_bounded(command: str, key: str = "", *arguments: str) -> bool:
     """Return whether a command's cost and reply are independent of the queue's size."""
     numbers = [int(part) for part in arguments if re.fullmatch(r"-?\d+", part)]
-    if command == "LINDEX" and numbers == [-1]:
+    if command == "LINDEX" and numbers in ([-1], [MAX_RANGE_SIZE]):
         return True
     if command in ("LINDEX", "LRANGE", "ZRANGE") and "BYSCORE" not in arguments:
         return all(0 <= number < MAX_RANGE_SIZE for number in numbers)
@@ -164,8 +164,14 @@ async def test_cost_is_independent_of_group_depth(
         await shard.publish_many([(f"other-{number}", b"1", 0) for number in range(100)])
         runs.append(await run_operations(recorder))
 
+    # A redrive compares its dead letters with a group's first 1,000 messages.
+    shard.redis.flushdb()
+    await shard.publish_many([("group", b"1", 0)] * 2 * MAX_RANGE_SIZE)
+    await shard.publish_many([(f"other-{number}", b"1", 0) for number in range(100)])
+    past_limit = await run_operations(recorder)
+
     few, many = runs
-    assert many == few
+    assert many == few | {"redrive": past_limit["redrive"]}
     assert recorder.unbounded == []
 
 

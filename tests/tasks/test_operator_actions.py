@@ -1,0 +1,419 @@
+"""No button or command lets a later step pass a failed one by surprise.
+
+`test_operator_model.py` tries random sequences of the same actions.
+"""
+
+from __future__ import annotations
+
+import io
+import sys
+from typing import Any
+
+import pytest
+import redis
+from django.contrib.messages import get_messages
+from django.core.management import CommandError, call_command
+from django.test import Client
+
+from groupqueue import BulkJob, DeadLetterFilter, conf, get_queue, publish
+from groupqueue.core import calls
+from groupqueue.testing import run_until_empty
+from support.servers import wait_for_next_ms
+from tests.admin.conftest import admin_url, get_page
+from tests.admin.html_parser import Form
+from tests.durable.conftest import relay
+from tests.management.conftest import QueueHelper, Terminal, run_cli
+from tests.management.job_runner import execute_job
+from tests.tasks.conftest import Define
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+SOURCE = """
+    broken = set()
+    hooks = []
+
+    def run(step, number):
+        while hooks:
+            hooks.pop()()
+        if step in broken:
+            raise KeyError(step)
+        calls.append((step, number))
+
+    step = task(group="order-{number}", max_attempts=1, on_exhausted=policy)
+
+    @step
+    def charge(number): run("charge", number)
+
+    @step
+    def pack(number): run("pack", number)
+
+    @step
+    def ship(number): run("ship", number)
+"""
+
+
+class Shop:
+    """A site with the README's settings, and its operator."""
+
+    def __init__(self, jobs: Any, client: Client, redis_client: redis.Redis) -> None:
+        self.jobs = jobs
+        self.client = client
+        self.helper = QueueHelper(redis_client)
+
+    def order(self, number: int = 17) -> list[Any]:
+        steps = (self.jobs.charge, self.jobs.pack, self.jobs.ship)
+        return [step.enqueue(number) for step in steps]
+
+    def work(self, *broken: str) -> list[str]:
+        """Run all that is due, and return the steps that succeeded."""
+        self.jobs.broken.clear()
+        self.jobs.broken.update(broken)
+        self.jobs.calls.clear()
+        run_until_empty(raise_errors=False)
+        return [step for step, _number in self.jobs.calls]
+
+    def forms(self, action: str, page: str, **params: str) -> list[Form]:
+        forms = get_page(self.client, admin_url(page), **params).forms
+        return [form for form in forms if form.name() == action]
+
+    def form(self, action: str, page: str = "group", **params: str) -> Form:
+        return self.forms(action, page, **(params or {"group": "order-17"}))[0]
+
+    def submit(self, form: Form) -> str:
+        """Submit a form, run any job, and return the messages for the user."""
+        response = self.client.post(form.action, form.fields)
+        text = " ".join(map(str, get_messages(response.wsgi_request)))
+        self.client.get(response["Location"])
+        self.run_jobs()
+        return text
+
+    def run_jobs(self) -> None:
+        queue = get_queue()
+        for job in queue.jobs():
+            if job.is_open:
+                execute_job(
+                    self.helper,
+                    job.id,
+                    pause=lambda _seconds, job_id=job.id: queue.stop_job(job_id),
+                    perform=queue.perform,
+                    get_result_ms=conf.get_result_ms,
+                )
+
+    def lose_data(self) -> None:
+        relay()
+        self.helper.client.flushdb()
+        queue = get_queue()
+        queue.run(queue.shards.refresh_layout())
+        relay()
+
+
+@pytest.fixture(params=[1, 3], ids=["one shard", "three shards"])
+def open_shop(
+    request: Any, settings: Any, define: Define, admin_client: Client, default_client: redis.Redis
+) -> Any:
+    options = {"PRESET": "production", "SHARDS": request.param}
+    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | options}
+    return lambda policy="halt_named": Shop(
+        define(SOURCE, policy=policy), admin_client, default_client
+    )
+
+
+def answer(monkeypatch: pytest.MonkeyPatch, reply: str, *arguments: str) -> str:
+    """Run a subcommand at a terminal, and return its prompt, warnings and error."""
+    stderr = Terminal()
+    monkeypatch.setattr(sys, "stdin", Terminal(reply))
+    try:
+        call_command("group_queues", *arguments, stdout=io.StringIO(), stderr=stderr)
+    except CommandError as error:
+        stderr.write(str(error))
+    return stderr.getvalue()
+
+
+# Redriving -------------------------------------------------------------------------------
+
+
+def test_followers_belong_to_the_row_of_their_failure(open_shop: Any) -> None:
+    shop = open_shop("dead_letter_group")
+    for number in range(4):
+        shop.order(number)
+    shop.work("charge")
+
+    for params in ({}, {"topic": "tests.jobs.charge"}, {"error": "KeyError"}):
+        [row] = get_page(shop.client, admin_url("errors"), **params).tables["failures"]
+        assert (row["Dead letters"].text, "8 later steps" in row["Error"].text) == ("4", True)
+    assert "8 later steps" in run_cli("errors").stdout
+    kinds = run_cli("errors", "--json").document["dead_letters"]["kinds"]
+    assert sum(kind["count"] for kind in kinds) == 12
+    [form] = shop.forms("redrive", "errors")
+    assert "charge (4), tests.jobs.pack (4), tests.jobs.ship (4)" in form.text
+    shop.submit(form)
+    shop.work()
+
+    for number in range(4):
+        steps = [step for step, order in shop.jobs.calls if order == number]
+        assert steps == ["charge", "pack", "ship"]
+
+
+def test_page_of_a_failure_redrives_its_followers_too(open_shop: Any) -> None:
+    shop = open_shop("dead_letter_group")
+    charge, _pack, ship = shop.order()
+    shop.work("charge")
+
+    assert "an earlier step, charge(17)," in shop.form("redrive", "message", id=ship.id).text
+    assert "An earlier step, charge(17)," in shop.form("run-again", "message", id=ship.id).text
+    assert "earlier step" not in shop.form("run-again", "message", id=charge.id).text
+    shop.submit(shop.form("redrive", "message", id=charge.id))
+
+    assert shop.work() == ["charge", "pack", "ship"]
+
+
+@pytest.mark.parametrize("steps", [("charge", "pack", "ship"), ("pack", "ship", "charge")])
+@pytest.mark.parametrize("losses", [(), (0,), (1,), (2,), (0, 1, 2, 3)])
+def test_separate_redrives_keep_their_order_across_losses(
+    open_shop: Any, steps: tuple[str, ...], losses: tuple[int, ...]
+) -> None:
+    shop = open_shop("dead_letter_group")
+    shop.order()
+    shop.work("charge")
+
+    for number, step in enumerate((*steps, "none")):
+        if number in losses:
+            shop.lose_data()
+        run_cli("redrive", "--topic", f"tests.jobs.{step}")
+
+    assert shop.work() == ["charge", "pack", "ship"]
+
+
+def test_followers_of_a_deleted_failure_come_with_a_warning(open_shop: Any) -> None:
+    shop = open_shop("dead_letter_group")
+    shop.order()
+    shop.work("charge")
+    outdated = shop.form("redrive", "errors", topic="tests.jobs.charge")
+    outdated_list = shop.form("redrive", "dead", group="order-17")
+    get_queue().drop(DeadLetterFilter(topic="tests.jobs.charge"))
+
+    assert "Nothing was redriven" in shop.submit(outdated)
+    assert "Nothing was redriven" in shop.submit(outdated_list)
+
+    assert shop.work() == []
+    assert "isn't known to have succeeded" in shop.form("redrive", "errors", start="0").text
+
+
+def test_followers_of_a_repaired_failure_need_no_warning(open_shop: Any) -> None:
+    shop = open_shop("dead_letter_group")
+    shop.order()
+    shop.work("charge")
+
+    assert "2 later steps" in run_cli("redrive", "--topic", "tests.jobs.charge").stderr
+    assert shop.work() == ["charge"]
+
+    assert "without it" not in shop.form("redrive", "dead", group="order-17").text
+
+
+def test_job_leaves_a_group_whose_earlier_step_fails_again_first(open_shop: Any) -> None:
+    shop = open_shop("dead_letter_group")
+    shop.order(17)
+    shop.order(18)
+    shop.work("charge")
+    queue = get_queue()
+    queue.submit(BulkJob(kind="redrive", filter=DeadLetterFilter()))
+    queue.redrive(DeadLetterFilter(topic="tests.jobs.charge", group="order-17"))
+    shop.work("charge")
+
+    shop.run_jobs()
+    shop.work()
+
+    assert shop.jobs.calls == [("charge", 18), ("pack", 18), ("ship", 18)]
+    [job] = queue.jobs()
+    assert (job.failed, "order-17" in job.error) == (2, True)
+
+
+def test_redrive_command_only_asks_a_person_about_passing_a_step(
+    open_shop: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop = open_shop("dead_letter_group")
+    shop.order()
+    shop.work("charge")
+
+    output = answer(monkeypatch, "n\n", "redrive", "--topic", "tests.jobs.ship")
+    assert "an earlier step, tests.jobs.charge" in output
+    assert get_queue().dead_letters().total == 3
+    script = run_cli("redrive", "--topic", "tests.jobs.ship")
+    assert (script.code, "an earlier step" in script.stderr) == (0, True)
+    assert "[y/N]" not in answer(monkeypatch, "", "redrive", "--all")
+
+    assert shop.work() == ["charge", "pack", "ship"]
+
+
+def test_redrive_keeps_a_halted_group_listed(open_shop: Any) -> None:
+    shop = open_shop()
+    charge, _pack, _ship = shop.order()
+    shop.work("charge")
+    shop.submit(shop.form("skip"))
+    shop.work("pack")
+
+    shop.submit(shop.form("redrive", "message", id=charge.id))
+
+    [row] = get_page(shop.client, admin_url("errors")).tables["errors"]
+    assert (row["Halted"].text, row["Task or topic"].text) == ("1", "tests.jobs.pack")
+    assert "order-17" in run_cli("errors").stdout
+    for page, params in (("message", {"id": charge.id}), ("group", {"group": "order-17"})):
+        html = get_page(shop.client, admin_url(page), **params).html
+        assert "redriven" in html
+        assert "failed and is halted" not in html
+        assert "charge(17) failed" not in html
+    shop.submit(shop.form("resume-many", "errors", start="0"))
+    assert shop.work() == ["charge", "pack", "ship"]
+
+
+# Deleting --------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+@pytest.mark.parametrize("source", ["admin", "command"])
+def test_purge_leaves_a_running_task_its_group_and_result(
+    open_shop: Any, source: str, *, has_failed: bool
+) -> None:
+    shop = open_shop()
+    charge, _pack, _ship = shop.order()
+    seen = []
+
+    def purge() -> None:
+        if source == "admin":
+            form = shop.form("purge")
+            seen.extend([form.text, shop.submit(form)])
+        else:
+            result = run_cli("purge", "order-17", "--yes")
+            seen.extend(["charge(17) is running", result.stdout + result.stderr])
+        shop.jobs.ship.enqueue(17)
+        seen.append(shop.helper.transport.claim("another worker", 60))
+        seen.append(get_queue().explain("order-17").state)
+
+    shop.jobs.hooks.append(purge)
+    steps = shop.work(*["charge"] * has_failed)
+
+    dialog, output, lease, state = seen
+    assert "charge(17) is running" in dialog
+    assert "Deleted 2 messages" in output
+    assert "asked to stop: 1" in output
+    assert (lease, state) == (None, "leased")
+    assert steps == ["charge", "ship"][has_failed:]
+    charge.refresh()
+    assert charge.status == ("FAILED" if has_failed else "SUCCESSFUL")
+    shop.lose_data()
+    assert shop.work() == []
+
+
+@pytest.mark.parametrize("width", [None, 2])
+def test_purge_leaves_running_messages(open_shop: Any, width: int | None) -> None:
+    shop = open_shop()
+    ids = [publish("note", number, group="order-17", width=width) for number in range(4)]
+    queue = get_queue()
+    prefix = queue.shards.prefix(queue.shards.layout.shard_of("order-17"))
+
+    leases = queue.perform(calls.worker.fetch(prefix, "worker", [], 2, visibility_ms=60_000)).leases
+
+    assert f"a worker is handling them: {len(leases)}" in shop.submit(shop.form("purge"))
+    assert run_cli("purge", "order-17", "--yes").code == 1
+
+    assert [message.id for message in queue.peek("order-17").messages] == ids[: len(leases)]
+    assert run_cli("doctor", "--json").document["queues"][0]["faults"] == []
+
+
+def test_purge_dialog_names_a_delayed_step(open_shop: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    shop = open_shop()
+    shop.order()
+    publish("remind", 17, group="order-17", delay="1h")
+
+    assert "The delayed message remind 17 isn't deleted" in shop.form("purge").text
+    assert "The delayed message remind (" in answer(monkeypatch, "n\n", "purge", "order-17")
+
+
+def test_cancelling_a_task_spares_calls_that_are_newer_than_the_page(open_shop: Any) -> None:
+    shop = open_shop()
+    shop.jobs.charge.enqueue(17)
+    form = shop.form("cancel-topic", "topic", topic="tests.jobs.charge")
+    wait_for_next_ms(shop.helper.client)
+    shop.jobs.charge.enqueue(18)
+
+    shop.submit(form)
+    shop.work()
+
+    assert shop.jobs.calls == [("charge", 18)]
+
+
+# Outdated pages and earlier steps --------------------------------------------------------
+
+
+@pytest.mark.parametrize("page", ["group", "message", "errors", "groups"])
+def test_outdated_retry_is_refused(open_shop: Any, page: str) -> None:
+    shop = open_shop()
+    charge, _pack, _ship = shop.order()
+    shop.work("charge")
+    action = "resume" if page == "groups" else "retry"
+    form = shop.form(action, page, group="order-17", id=charge.id, order="held")
+    get_queue().retry("order-17")
+    shop.work("pack")
+
+    assert "Nothing was changed" in shop.submit(form)
+    del form.fields["shown"]
+    form.fields["request"] = "another"
+    if action == "retry":  # The script checks too, in case the group changes at the last moment.
+        assert "has changed" in shop.submit(form)
+
+    assert shop.work() == []
+
+
+def test_outdated_cancellation_is_refused_if_it_would_now_start_a_task(open_shop: Any) -> None:
+    shop = open_shop()
+    _charge, pack, _ship = shop.order()
+    shop.work("charge")
+    form = shop.form("cancel", "message", id=pack.id)
+    get_queue().retry("order-17")
+    shop.work("pack")
+
+    assert "Nothing was changed" in shop.submit(form)
+
+    assert shop.work() == []
+
+
+def test_list_sends_the_operator_to_a_group_whose_earlier_step_is_undone(
+    open_shop: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop = open_shop()
+    shop.order()
+    shop.work("charge")
+    skip = shop.form("skip", "groups", order="held")
+    assert "starting with pack(17)" in skip.text
+    shop.submit(skip)
+    shop.work("pack")
+
+    for action, page in (("retry", "errors"), ("resume", "groups"), ("skip", "groups")):
+        form = shop.form(action, page, order="held")
+        response = shop.client.post(form.action, form.fields, follow=True)
+        assert "an earlier step of the group is a dead letter" in response.content.decode()
+        assert "/group/" in response.redirect_chain[-1][0]
+    assert "an earlier step" in shop.form("resume-many", "errors", start="0").text
+    assert "an earlier step" in shop.form("resume-many", "topic", topic="tests.jobs.pack").text
+    for arguments in (["retry", "order-17"], ["resume", "order-17"], ["resume", "--all"]):
+        assert "n earlier step" in answer(monkeypatch, "n\n", *arguments)
+    assert shop.work() == []
+
+    form = shop.form("retry")
+    assert "pack(17) will run" in form.text
+    assert "An earlier step, charge(17), is a dead letter" in form.text
+    shop.submit(form)
+    assert shop.work() == ["pack", "ship"]
+
+
+def test_run_again_is_logged_once(open_shop: Any) -> None:
+    shop = open_shop()
+    charge = shop.jobs.charge.enqueue(17)
+    shop.work()
+    form = shop.form("run-again", "message", id=charge.id)
+
+    shop.submit(form)
+    shop.submit(form)
+
+    assert shop.work() == ["charge"]
+    assert [entry.action for entry in get_queue().audit_log()] == ["run-again"]

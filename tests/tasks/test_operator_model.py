@@ -1,0 +1,88 @@
+"""Random sequences of operator actions keep the invariants in `operator_model.py`.
+
+To try other seeds: OPERATOR_SEEDS=100 pytest tests/tasks/test_operator_model.py
+"""
+
+from __future__ import annotations
+
+import os
+import random
+from typing import Any
+
+import pytest
+import redis
+from django.test import Client
+
+from groupqueue import get_queue
+from tests.durable.conftest import relay
+from tests.management.conftest import QueueHelper
+from tests.tasks.conftest import Define
+from tests.tasks.operator_model import Operator
+
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.long]
+
+MOVES = 60
+SEEDS = int(os.environ.get("OPERATOR_SEEDS", "1"))
+SOURCE = """
+    import datetime
+
+    from django.utils import timezone
+
+    step = task(group="order-{number}", takes_context=True, max_attempts=1, on_exhausted=policy)
+
+    @step
+    def charge(context, number):
+        operator.on_call("charge", number, context.task_result.id)
+
+    @step
+    def pack(context, number):
+        operator.on_call("pack", number, context.task_result.id)
+
+    @step
+    def ship(context, number):
+        operator.on_call("ship", number, context.task_result.id)
+
+    @step
+    def remind(context, number):
+        operator.on_call("remind", number, context.task_result.id)
+
+    @task
+    def tick(): ...
+
+    def remind_later(number):
+        remind.using(run_after=timezone.now() + datetime.timedelta(hours=1)).enqueue(number)
+
+    def get_status(message_id):
+        return charge.get_backend().get_result(message_id).status
+"""
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("policy", ["halt", "halt_named", "dead_letter", "dead_letter_group"])
+@pytest.mark.parametrize("shards", [1, 3])
+def test_random_actions(  # noqa: PLR0917
+    settings: Any,
+    admin_client: Client,
+    default_client: redis.Redis,
+    define: Define,
+    policy: str,
+    shards: int,
+    seed: int,
+) -> None:
+    options = {"PRESET": "production", "SHARDS": shards}
+    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | options}
+
+    def lose_data() -> None:
+        relay()  # The rows now have the workers' changes, as they do within a second.
+        default_client.flushdb()
+        queue = get_queue()
+        queue.run(queue.shards.refresh_layout())
+        relay()
+
+    generator = random.Random(f"{policy} {shards} {seed}")
+    operator = Operator(admin_client, QueueHelper(default_client), generator, lose_data=lose_data)
+    operator.tasks = define(SOURCE, operator=operator, policy=policy)
+
+    operator.play(MOVES)
+
+    assert any(line.startswith("  start") for line in operator.trace)
