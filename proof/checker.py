@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from groupqueue.core.messages import split_subgroup
+from proof import exemptions
 from proof.event_log import LogEvent
 from proof.history import Operation, ShardState, get_message_id
 from proof.lease_model import TrackedLease
@@ -15,6 +16,8 @@ from proof.violations import Findings, format_group
 
 CLAIMABLE_WITHIN_US = 1_000_000
 """Time allowed beyond the visibility timeout for a killed worker's leases to end."""
+MAX_REPLICATION_LAG_US = 1_000_000
+"""How far behind a replica may be when a failover cuts it off."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,8 +29,6 @@ class Limits:
     max_crashes: int | None = None
     drained: bool = False
     """Whether the queues were drained, so that every message must be done or dead-lettered."""
-    tail_lost: bool = False
-    """Whether a server may have lost its last writes, including leases that workers received."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,6 +53,8 @@ class Verdict:
     double_leases: int = 0
     findings: tuple[str, ...] = ()
     """One line per violation, with the invariant, shard, group, ids and operation numbers."""
+    exemptions: Mapping[str, int] = field(default_factory=lambda: _count_exemptions(()))
+    """How many violations each exemption has excused, by name."""
 
 
 def check(
@@ -84,8 +87,16 @@ def check(
         published=len(run.published),
         confirmed=len(run.confirmed),
         findings=tuple(violations),
+        exemptions=_count_exemptions(run.all_findings),
         **{name: sum(findings.counts[name] for findings in run.all_findings) for name in names},
     )
+
+
+def _count_exemptions(all_findings: Sequence[Findings]) -> dict[str, int]:
+    return {
+        exemption.name: sum(findings.exempted[exemption] for findings in all_findings)
+        for exemption in exemptions.HISTORY_EXEMPTIONS
+    }
 
 
 class _ShardReplay:
@@ -238,6 +249,12 @@ class _RunChecker:
         for shard in self.shards:
             for lease in shard.checker.leases.all:
                 leases.setdefault((shard.queue, lease.token), []).append(lease)
+        # A token is the time of its claim in microseconds.
+        lost_tokens = [
+            range(record.fields["cut_off_us"] - MAX_REPLICATION_LAG_US, record.fields["killed_us"])
+            for record in self.records
+            if "cut_off_us" in record.fields
+        ]
         deliveries: set[tuple[str, str, int]] = set()
         for record in self.records:
             if record.event != "handle" or record.phase != "invoke":
@@ -256,7 +273,9 @@ class _RunChecker:
             ]
             if matching:
                 self._check_limits(record, matching[0])
-            elif not self.limits.tail_lost:
+            elif any(token in tokens for tokens in lost_tokens):
+                self.findings.excuse(exemptions.FORGOTTEN_LEASE)
+            else:
                 text = (
                     f"message {message_id} of {format_group(group)} was handled under token {token}"
                 )
@@ -282,9 +301,12 @@ class _RunChecker:
         subject = f"message {message_id} of {format_group(lease.group)}"
         if max_attempts is not None and attempt > max_attempts:
             self.findings.report("I7", f"{subject} was handled in attempt {attempt}", lease.number)
+        if max_crashes is None or message_id != lease.ids[0] or lease.crashes < max_crashes:
+            return
         # Crashes also count against bystanders, so a worker may run a suspect to find the cause.
-        is_unchecked_head = message_id == lease.ids[0] and not lease.is_suspect
-        if max_crashes is not None and is_unchecked_head and lease.crashes >= max_crashes:
+        if lease.is_suspect:
+            self.findings.excuse(exemptions.SUSPECT)
+        else:
             self.findings.report(
                 "I7", f"{subject} was handled after {lease.crashes} crashes", lease.number
             )

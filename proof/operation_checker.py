@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from groupqueue.core.messages import Lease, split_element, split_subgroup
-from proof import history
+from proof import exemptions, history
 from proof.command_limits import get_command_limit
 from proof.history import Operation, Settlement
 from proof.lease_model import LeaseEndRule, Leases, TrackedLease
@@ -126,7 +126,10 @@ class _Step:
         elif group in self.settled:
             self._report("I5", f"{subject} was accepted twice in one call")
         matches_any_head = settlement.outcome == "release" and not settlement.id and not done
-        if ids[:1] != [settlement.id] and not (ids and matches_any_head):
+        if ids and matches_any_head:
+            if self._is_valid(held, settlement.token):
+                self.checker.findings.excuse(exemptions.ANY_HEAD)
+        elif ids[:1] != [settlement.id]:
             head = ids[0] if ids else "nothing"
             text = f"{subject} was accepted for message {settlement.id}, but {head} is the head"
             self._report("I5", text)
@@ -243,7 +246,11 @@ class _Step:
         """Check that a fetch claims nothing if it arrives after its worker has given up on it."""
         upto, at_us = self.checker.abandoned_fetches.get(self.args[0], (0, 0))
         number = int(self.args[1]) if self.script == "fetch" else 0
-        if 0 < number <= upto and self.at_us - at_us < CALL_RETENTION_US:
+        if not 0 < number <= upto:
+            return
+        if self.at_us - at_us >= CALL_RETENTION_US:
+            self.checker.findings.excuse(exemptions.LATE_FETCH)
+        else:
             self._report(
                 "I8", f"fetch {number} of {self.args[0]!r} leased groups after it was abandoned"
             )
@@ -288,10 +295,12 @@ class _Step:
         if not caller or self.operation.error:
             return False
         last, last_us = self.checker.calls.get(caller, (0, 0))
-        is_known = sequence <= last and self.at_us - last_us < CALL_RETENTION_US
         status, subject = self.operation.status, f"{self.script} {sequence} under {caller!r}"
-        if is_known and status != b"repeated":
-            self._report("I8", f"{subject} had already run but returned {status!r}")
+        if sequence <= last and status != b"repeated":
+            if self.at_us - last_us >= CALL_RETENTION_US:
+                self.checker.findings.excuse(exemptions.LATE_REPEAT)
+            else:
+                self._report("I8", f"{subject} had already run but returned {status!r}")
         if status == b"repeated" and sequence > last:
             self._report("I8", f"{subject} was wrongly treated as a repeat")
         if status == b"ok":

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterable
 
 from groupqueue.core.messages import split_subgroup
+from proof.exemptions import Exemption
 
 MAX_PER_INVARIANT = 50
 """The maximum number of violations to list for each invariant.
@@ -22,6 +23,7 @@ class Findings:
         self._by_invariant: dict[str, list[str]] = {}
         self.counts: Counter[str] = Counter()
         """Counters for the verdict, such as `lost`, `out_of_order` and `double_leases`."""
+        self.exempted: Counter[Exemption] = Counter()
 
     def report(self, invariant: str, text: str, *numbers: int, count: str = "") -> None:
         """Record a violation with the numbers of the operations involved."""
@@ -31,6 +33,10 @@ class Findings:
         self._by_invariant.setdefault(invariant, []).append(
             f"{invariant} {self._scope}: {text}{suffix}"
         )
+
+    def excuse(self, exemption: Exemption) -> None:
+        """Count a violation that an exemption allows."""
+        self.exempted[exemption] += 1
 
     def lines(self) -> Iterable[str]:
         """Yield one line per violation, up to the limit for each invariant."""

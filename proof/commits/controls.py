@@ -7,7 +7,8 @@ import itertools
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 
 from django.db import Error, connection, transaction
 from django.db.models import QuerySet
@@ -102,7 +103,7 @@ def paused_group() -> Iterator[str]:
         get_queue().pause(group)
         _wait_for_copies({PAUSE + group.encode()})
         ids = publish_and_keep(CONTROLLED, group, 2)
-        with _record_hold("pause", ids, requested_at):
+        with _record_hold("pause", ids, requested_at, partial(_is_paused, group)):
             yield group
     finally:
         get_resume_flag(group).touch()
@@ -165,14 +166,22 @@ def _wait_for_copies(names: set[bytes], seconds: float = SETUP_SECONDS) -> None:
 
 
 @contextlib.contextmanager
-def _record_hold(control: str, ids: list[str], requested_at: float) -> Iterator[None]:
+def _record_hold(
+    control: str, ids: list[str], requested_at: float, is_in_redis: Callable[[], bool] | None = None
+) -> Iterator[None]:
     _flush_wal()
-    started = time.time()
+    times = {"requested_at": requested_at, "start": time.time()}
     try:
+        # If a loss has removed the control meanwhile, the messages may run until it is back.
+        if is_in_redis and wait_for(is_in_redis, SETUP_SECONDS):
+            times["seen_at"] = time.time()
         yield
     finally:
-        times = {"requested_at": requested_at, "start": started, "end": time.time()}
-        record("held", control=control, message_ids=ids, **times)
+        record("held", control=control, message_ids=ids, end=time.time(), **times)
+
+
+def _is_paused(group: str) -> bool:
+    return get_queue().explain(group).group.state == "paused"
 
 
 def _list_kept(publications: QuerySet[Publication]) -> list[str]:

@@ -72,18 +72,16 @@ class Evidence:
 
     def justifies(self, message_id: str, reason: str, at: float) -> bool:
         """Return whether a call before `at` accounts for a crash or timeout verdict."""
-        calls = [
-            call
-            for call in self._by_message[message_id]
-            if call.start <= at and len(call.message_ids) == 1
-        ]
-        if reason == "timeout":
-            return any(map(self._has_timed_out, calls))
-        return reason == "poison" and any(
-            self._has_timed_out(call) or (self._is_alone(call) and self._find_disruptions(call))
-            for call in calls
-            if call.crashes >= CRASH_LIMIT - 1
-        )
+        return bool(self._find_causes(message_id, reason, at))
+
+    def find_last_start(self, message_id: str, reason: str, at: float) -> float:
+        """Return the earliest time at which the last call before a verdict may have begun.
+
+        A loss can undo a verdict before it is recorded, so an earlier call may have caused it too.
+        """
+        starts = [call.start for call in self._by_message[message_id] if call.start <= at]
+        causes = [call.start for call in self._find_causes(message_id, reason, at)]
+        return min([max(starts, default=at), *causes])
 
     def was_interrupted(self, message_id: str) -> bool:
         """Return whether a fault other than the message's own hang hit its quarantined call."""
@@ -107,9 +105,12 @@ class Evidence:
         """Return when each lease began under which a handler was called with the message."""
         return [call.token / 1_000_000 for call in self._by_message[message_id]]
 
-    def is_orphan(self, pid: int) -> bool:
-        """Return whether a process's supervisor was killed."""
-        return any(fault.effect == "orphan" and fault.pid == pid for fault in self._disruptions)
+    def was_orphaned(self, pid: int, start: float, end: float) -> bool:
+        """Return whether a process's supervisor was killed in a period."""
+        return any(
+            fault.effect == "orphan" and fault.pid == pid and start <= fault.start <= end
+            for fault in self._disruptions
+        )
 
     def describe(self, message_id: str, at: float) -> str:
         """Describe the last call of a message before `at`."""
@@ -123,6 +124,21 @@ class Evidence:
             f" size {len(call.message_ids)}, crashes {call.crashes}, alone {self._is_alone(call)},"
             f" ended {call.end is not None}, disruptions {effects}"
         )
+
+    def _find_causes(self, message_id: str, reason: str, at: float) -> list[Call]:
+        calls = [
+            call
+            for call in self._by_message[message_id]
+            if call.start <= at and len(call.message_ids) == 1
+        ]
+        if reason == "timeout":
+            return list(filter(self._has_timed_out, calls))
+        return [
+            call
+            for call in calls
+            if reason == "poison" and call.crashes >= CRASH_LIMIT - 1
+            if self._has_timed_out(call) or (self._is_alone(call) and self._find_disruptions(call))
+        ]
 
     def _has_timed_out(self, call: Call) -> bool:
         if call.timeout is None:

@@ -6,7 +6,8 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from proof.commits.evidence import MARGIN_SECONDS, Call
+from proof.commits.evidence import Call
+from proof.commits.exemptions import SLOT_LOST, may_have_lost_slot
 
 if TYPE_CHECKING:
     from proof.commits.oracle import History
@@ -27,22 +28,18 @@ def find_excess_calls(history: History) -> Iterator[str]:
         if message.group in LIMITS or message.group.startswith(EQUAL):
             calls_by_key[message.group] += history.evidence.get_calls(message.message_id)
     for key, calls in calls_by_key.items():
-        slot_ends: list[float] = []
-        for call in sorted(calls, key=lambda call: call.token):
-            if _may_have_lost_slot(history, call):
-                continue
-            claimed_at = call.token / 1_000_000
-            slot_ends = [end for end in slot_ends if end > claimed_at]
-            last_seen_at = call.end or call.start
-            slot_ends.append(min(last_seen_at, claimed_at + MIN_LEASE_SECONDS))
-            if len(slot_ends) > LIMITS.get(key, 1):
-                yield f"{key} had {len(slot_ends)} calls at {claimed_at:.3f}"
+        holders = [call for call in calls if not may_have_lost_slot(history, call)]
+        texts = list(_find_excess(key, holders))
+        history.exempted[SLOT_LOST] += len(list(_find_excess(key, calls))) - len(texts)
+        yield from texts
 
 
-def _may_have_lost_slot(history: History, call: Call) -> bool:
-    if history.evidence.may_be_released(call):
-        return True
-    # Redis doesn't count the calls whose claims it has lost.
-    claimed_at = call.token / 1_000_000
-    periods = [*history.losses, *history.rolled_back]
-    return any(start - MARGIN_SECONDS <= claimed_at <= end for start, end in periods)
+def _find_excess(key: str, calls: list[Call]) -> Iterator[str]:
+    slot_ends: list[float] = []
+    for call in sorted(calls, key=lambda call: call.token):
+        claimed_at = call.token / 1_000_000
+        slot_ends = [end for end in slot_ends if end > claimed_at]
+        last_seen_at = call.end or call.start
+        slot_ends.append(min(last_seen_at, claimed_at + MIN_LEASE_SECONDS))
+        if len(slot_ends) > LIMITS.get(key, 1):
+            yield f"{key} had {len(slot_ends)} calls at {claimed_at:.3f}"

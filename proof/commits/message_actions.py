@@ -111,7 +111,8 @@ class MessageOperator(threading.Thread):
                 record("dead_lettered", id=message_id)
                 has_succeeded = self._queue.skip(group, message_id) == "ok"
         if has_succeeded:
-            record("withdrawn", message_id=message_id, start=started, end=time.time())
+            times = {"start": started, "end": time.time()}
+            record("withdrawn", message_id=message_id, is_task=action.endswith("_task"), **times)
             record(f"actions.{action}")
 
     def _reschedule(self, action: str, message_id: str) -> None:

@@ -1,6 +1,7 @@
 """Verify the rows written by handlers against the messages that were published.
 
-The checks are listed in CHECKS. Only "starved" depends on execution speed.
+The checks are listed in CHECKS. Only "starved" depends on execution speed. A violation is only
+accepted through one of the conditions in exemptions.py.
 """
 
 from __future__ import annotations
@@ -13,8 +14,10 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
-from proof.commits import limited_tasks
+from proof.commits import exemptions, limited_tasks
 from proof.commits.evidence import Evidence
+from proof.commits.exemptions import MAX_AFTERMATH_SECONDS, overlaps
+from proof.exemptions import Exemption
 
 # Redis and the outbox both round to milliseconds.
 ROUNDING_SECONDS = 0.003
@@ -109,6 +112,8 @@ class Withdrawal(NamedTuple):
     message_id: str
     start: float
     end: float
+    is_task: bool = False
+    """Whether the call was `tasks.cancel()`."""
 
 
 class Change(NamedTuple):
@@ -130,6 +135,8 @@ class Hold(NamedTuple):
     requested_at: float
     start: float
     end: float
+    seen_at: float = math.inf
+    """When Redis was first seen to have the control, from the start on."""
 
 
 class Cancel(NamedTuple):
@@ -157,14 +164,14 @@ class History:
     Args:
         publications: The committed messages.
         effects: The rows written by handlers, in insertion order.
-        dead_lettered: Ids of messages that were deliberately rejected or skipped.
+        dead_lettered: When each message was first about to be deliberately rejected or skipped.
         halted: Ids of messages that deliberately halted their group.
         verdicts: The dead letters and halts that workers signalled or the operator found.
         evidence: The handler calls and injected faults.
-        failed_tasks: Ids of `once` tasks that were reported as FAILED after they had committed.
-        overruns: The number and pid of each message that ran on long after its timeout.
-        unprotected: Periods whose writes were rolled back by a failover after the inbox retention
-            time had passed. There are none unless the machine stalls during a failover.
+        failed_tasks: When each `once` task was reported as FAILED although it had committed.
+        overruns: The number, pid and time of each message that ran on long after its timeout.
+        unprotected: Periods in which calls ended whose inbox records may have been pruned before a
+            failover brought their messages back. That takes a stall during the failover.
         rolled_back: All periods whose writes were rolled back by a failover or a snapshot.
         losses: The periods in which Redis lost data, other than by an ordinary failover.
         rate_sightings: The observations of rate limits, in chronological order.
@@ -184,12 +191,12 @@ class History:
         publications: Iterable[Publication],
         effects: Sequence[Effect],
         *,
-        dead_lettered: Collection[str] = (),
+        dead_lettered: Mapping[str, float] | None = None,
         halted: Collection[str] = (),
         verdicts: Sequence[Verdict] = (),
         evidence: Evidence | None = None,
-        failed_tasks: Collection[str] = (),
-        overruns: Sequence[tuple[int, int]] = (),
+        failed_tasks: Mapping[str, float] | None = None,
+        overruns: Sequence[tuple[int, int, float]] = (),
         unprotected: Sequence[tuple[float, float]] = (),
         rolled_back: Sequence[tuple[float, float]] = (),
         losses: Sequence[tuple[float, float]] = (),
@@ -207,15 +214,17 @@ class History:
         self.publications = {message.number: message for message in sorted(publications)}
         self.effects = effects
         self.by_id = {message.message_id: message for message in self.publications.values()}
-        self.deliberately_dead = dead_lettered
-        self.dead_lettered = {
-            *dead_lettered,
-            *(verdict.message_id for verdict in verdicts if not verdict.is_halt),
-        }
+        self.deliberately_dead = dead_lettered or {}
         self.halted = halted
         self.verdicts = verdicts
         self.evidence = evidence or Evidence()
-        self.failed_tasks = failed_tasks
+        self.dead_since = dict(self.deliberately_dead)
+        """The earliest time at which each dead-lettered message may have left its group."""
+        for message_id, reason, at, is_halt in verdicts:
+            if not is_halt:  # A verdict is only recorded after the group has continued.
+                since = self.evidence.find_last_start(message_id, reason, at)
+                self.dead_since[message_id] = min(since, self.dead_since.get(message_id, since))
+        self.failed_tasks = failed_tasks or {}
         self.overruns = overruns
         self.unprotected = unprotected
         self.rolled_back = rolled_back
@@ -230,6 +239,8 @@ class History:
         self.changes = changes
         self.unchanged = unchanged
         self.is_durable = is_durable
+        self.exempted = Counter[Exemption]()
+        """How many violations each exemption has excused in the last `find_violations`."""
         self.handled: dict[Publication, list[Effect]] = {}
         """The rows written for each message, ordered by when the message was first handled."""
         for effect in effects:
@@ -239,6 +250,7 @@ class History:
 
 def find_violations(history: History) -> dict[str, list[str]]:
     """Return the descriptions of all violations, keyed by check name."""
+    history.exempted.clear()
     return {
         name: violations for name, check in CHECKS.items() if (violations := list(check(history)))
     }
@@ -279,6 +291,8 @@ def _find_starved(history: History) -> Iterator[str]:
             continue
         if seconds - _measure_slowdown(history, start, end) > MAX_WAIT_SECONDS:
             yield f"{message} waited for {seconds:.0f} s"
+        else:
+            history.exempted[exemptions.SLOW_MACHINE] += 1
 
 
 def _measure_slowdown(history: History, start: float, end: float) -> float:
@@ -299,69 +313,74 @@ def _measure_slowdown(history: History, start: float, end: float) -> float:
 def _find_lost(history: History) -> Iterator[str]:
     may_have_no_effect = {*EXPECTED_REASONS, WITHDRAWN, DECLINED}
     next_kinds: dict[str, str] = {}
-    handled_later: set[tuple[str, str]] = set()
+    last_handled_at: dict[tuple[str, str], float] = defaultdict(lambda: -math.inf)
     for message in reversed(history.publications.values()):
-        group, kind = message.group, message.kind
-        # A redriven message can end up directly ahead of any later message in its group.
-        has_successor = next_kinds.get(group) == kind or (
-            message.message_id in history.dead_lettered and (group, kind) in handled_later
-        )
-        next_kinds[group] = kind
-        if message in history.handled:
-            handled_later.add((group, kind))
-        elif not (message.coalesces and has_successor) and message.defect not in may_have_no_effect:
-            yield f"{message} had no effect"
+        key = message.group, message.kind
+        has_successor = next_kinds.get(message.group) == message.kind
+        next_kinds[message.group] = message.kind
+        if effects := history.handled.get(message):
+            last_handled_at[key] = max(last_handled_at[key], effects[-1].at)
+        elif message.defect not in may_have_no_effect:
+            # A redriven message can end up directly ahead of any later message in its group.
+            is_superseded = message.coalesces and (
+                has_successor
+                or exemptions.was_superseded_after_redrive(history, message, last_handled_at[key])
+            )
+            if not is_superseded:
+                yield f"{message} had no effect"
 
 
 def _find_duplicated(history: History) -> Iterator[str]:
     for message, effects in history.handled.items():
-        if message.once and any(
-            not any(start <= repeated.at <= end for start, end in history.unprotected)
-            for repeated in effects[:-1]
+        if message.once and not all(
+            exemptions.was_pruned(history, [effect.at], repeat.at)
+            for effect, repeat in itertools.pairwise(effects)
         ):
             yield f"{message} had {len(effects)} effects"
 
 
 def _find_revived(history: History) -> Iterator[str]:
-    for message_id, started, ended in history.withdrawals:
-        if _may_be_rolled_back(history, started, ended):
-            continue
+    for message_id, started, ended, is_task in history.withdrawals:
         message = history.by_id[message_id]
-        claim_times = [effect.token / 1_000_000 for effect in history.handled.get(message, ())]
+        effects = history.handled.get(message, ())
+        if is_task and message.once and history.is_durable and effects:
+            if not exemptions.was_pruned(history, [ended], effects[0].at):
+                yield f"{message} took effect although cancel() had returned True"
+            continue
+        claim_times = [effect.token / 1_000_000 for effect in effects]
         if 0 in claim_times:  # A task's effect has no token.
             claim_times = history.evidence.get_claim_times(message_id)
-        if any(at > ended for at in claim_times):
+        is_revived = any(at > ended for at in claim_times)
+        if is_revived and not exemptions.was_undone(history, started, ended):
             yield f"{message} was claimed after it had been withdrawn"
 
 
 def _find_late(history: History) -> Iterator[str]:
-    for message in history.handled:
-        # A redriven message may follow later ones, and so may one whose inbox record was pruned.
-        is_excused = message.message_id in history.dead_lettered or any(
-            message.due_at <= end for _start, end in history.unprotected
-        )
-        if message.defect == DECLINED and not is_excused:
+    for message, (effect, *_) in history.handled.items():
+        if message.defect != DECLINED or exemptions.has_given_up_place(history, message, effect.at):
+            continue
+        calls = history.evidence.get_calls(message.message_id)
+        # The last call before the effect is the one that wrote it.
+        declined_at = sorted(call.end or call.start for call in calls if call.start <= effect.at)[
+            :-1
+        ]
+        if not exemptions.was_pruned(history, declined_at, effect.at):
             yield f"{message} took effect after its group had continued without it"
 
 
 def _find_reverted(history: History) -> Iterator[str]:
     last_unchanged = dict(sorted(history.unchanged))
     for message_id, started, ended, due_at in history.changes:
-        if _may_be_rolled_back(history, started, ended):
-            continue
         message = history.by_id[message_id]
+        texts = []
         if last_unchanged.get(message_id, 0) > ended:
-            yield f"{message} had its original payload or due time after it had been changed"
-        if message_id in history.dead_lettered:  # A redriven message is due at once.
-            continue
+            texts.append("had its original payload or due time after it had been changed")
         for effect in history.handled.get(message, ()):
-            if effect.token / 1_000_000 > ended and effect.at < due_at - ROUNDING_SECONDS:
-                yield f"{message} was handled {due_at - effect.at:.3f} s before its new due time"
-
-
-def _may_be_rolled_back(history: History, started: float, ended: float) -> bool:
-    """Return whether a snapshot or stale primary may lack a write that was made in a period."""
-    return any(started <= end and start <= ended for start, end in history.rolled_back)
+            is_early = effect.token / 1_000_000 > ended and effect.at < due_at - ROUNDING_SECONDS
+            if is_early and not exemptions.has_lost_delay(history, message, effect.at):
+                texts.append(f"was handled {due_at - effect.at:.3f} s before its new due time")
+        if texts and not exemptions.was_undone(history, started, ended):
+            yield from (f"{message} {text}" for text in texts)
 
 
 def _find_uncommitted(history: History) -> Iterator[str]:
@@ -378,44 +397,38 @@ def _find_partial(history: History) -> Iterator[str]:
 
 def _find_early(history: History) -> Iterator[str]:
     for message, effects in history.handled.items():
-        is_held = message.order == "fifo"  # Only `hold` lets a delayed message keep its place.
-        if is_held and message.message_id in history.deliberately_dead:
-            continue  # A held message can be skipped, and is due at once when it is redriven.
-        seconds = message.due_at - min(effect.at for effect in effects)
-        if message.delay and seconds > ROUNDING_SECONDS:
+        ran_at = min(effect.at for effect in effects)
+        seconds = message.due_at - ran_at
+        if not message.delay or seconds <= ROUNDING_SECONDS:
+            continue
+        # Only `hold` lets a delayed message keep its place, where an operator can skip it.
+        may_be_skipped = message.order == "fifo" and message.message_id in history.deliberately_dead
+        if not (may_be_skipped and exemptions.has_lost_delay(history, message, ran_at)):
             yield f"{message} was handled {seconds:.3f} s early"
 
 
 def _find_reordered(history: History) -> Iterator[str]:
-    # A dead-lettered message may be handled after later messages, but never before earlier ones.
     waiting: dict[str, dict[int, Publication]] = defaultdict(dict)
     for message in history.publications.values():
-        is_ordered = message.message_id not in history.dead_lettered and message.defect != DECLINED
-        if message in history.handled and is_ordered:
+        if message in history.handled and message.defect != DECLINED:  # See `_find_late`.
             waiting[message.group][message.number] = message
-    for message in history.handled:
-        waiting[message.group].pop(message.number, None)
-        for earlier in waiting[message.group].values():
+    for message, (effect, *_) in history.handled.items():
+        group = waiting[message.group]
+        group.pop(message.number, None)
+        for earlier in list(group.values()):
             if earlier.number > message.number:
                 break
-            if _must_precede(earlier, message) and not _may_be_restored(history, earlier, message):
+            if not _must_precede(earlier, message):
+                continue
+            if exemptions.has_given_up_place(history, earlier, effect.at):
+                del group[earlier.number]
+                continue
+            successor = _find_superseding(history, earlier)
+            if not (
+                successor and exemptions.was_brought_back(history, earlier, successor, effect.at)
+            ):
                 yield f"{message} overtook {earlier}"
                 break
-
-
-def _may_be_restored(history: History, earlier: Publication, later: Publication) -> bool:
-    """Return whether a failover or a loss may have brought back a superseded message."""
-    successor = _find_superseding(history, earlier)
-    if successor is None or (history.is_durable and earlier.once):
-        return False
-    restored, overtaking = history.handled[earlier][0], history.handled[later][0]
-    if _may_be_rolled_back(history, successor.due_at, overtaking.at):
-        return True
-    # A kept row or a stalled sender can bring back a message that was superseded before the loss.
-    return history.is_durable and any(
-        successor.due_at <= end and start <= restored.at
-        for start, end in (*history.rolled_back, *history.losses)
-    )
 
 
 def _find_superseding(history: History, message: Publication) -> Publication | None:
@@ -448,23 +461,23 @@ def _find_unfenced(history: History) -> Iterator[str]:
     for message, (effect, *_) in history.handled.items():
         # Tasks can't read their token.
         if message.once and message.order != "none" and effect.token:
-            # Two primaries each grant a lease, and a snapshot can bring one back.
-            may_share = history.is_durable and _may_be_rolled_back(
-                history, effect.token / 1_000_000, effect.at
-            )
-            if effect.token < tokens[message.group] and not may_share:
+            is_outdated = effect.token < tokens[message.group]
+            if is_outdated and not exemptions.may_share_group(history, effect):
                 yield f"{message} committed with token {effect.token} after {tokens[message.group]}"
             tokens[message.group] = max(effect.token, tokens[message.group])
 
 
 def _find_discarded(history: History) -> Iterator[str]:
     # The worker and the operator can both report the same dead letter.
-    unjustified = {
-        (verdict.message_id, verdict.reason): verdict.at
-        for verdict in history.verdicts
-        if not verdict.is_halt and not _is_justified(history, verdict)
+    first_reports = {
+        (verdict.message_id, verdict.reason): verdict
+        for verdict in sorted(history.verdicts, key=lambda verdict: verdict.at, reverse=True)
+        if not verdict.is_halt
     }
-    for (message_id, reason), at in unjustified.items():
+    for verdict in first_reports.values():
+        if _is_justified(history, verdict):
+            continue
+        message_id, reason, at, _is_halt = verdict
         message = history.by_id.get(message_id, message_id)
         last_call = history.evidence.describe(message_id, at)
         yield f"{message} was dead-lettered without cause: {reason} ({last_call})"
@@ -473,10 +486,13 @@ def _find_discarded(history: History) -> Iterator[str]:
 def _is_justified(history: History, verdict: Verdict) -> bool:
     if verdict.reason in ("skipped", INJECTED):
         return verdict.message_id in history.deliberately_dead
+    message = history.by_id.get(verdict.message_id)
+    defect = message.defect if message else ""
     if verdict.reason == DEFECTIVE:
-        message = history.by_id.get(verdict.message_id)
-        return message is not None and message.defect == "reject"
-    return history.evidence.justifies(verdict.message_id, verdict.reason, verdict.at)
+        return defect == "reject"
+    if defect in EXPECTED_REASONS:
+        return history.evidence.justifies(verdict.message_id, verdict.reason, verdict.at)
+    return exemptions.was_crashed(history, verdict) or exemptions.has_timed_out(history, verdict)
 
 
 def _find_halted(history: History) -> Iterator[str]:
@@ -493,12 +509,12 @@ def _find_mishandled(history: History) -> Iterator[str]:
             reasons[verdict.message_id].add(verdict.reason)
     for message in history.publications.values():
         expected, found = EXPECTED_REASONS.get(message.defect), reasons[message.message_id]
-        # Faults can use up the crash limit before a timeout is ever recorded.
-        if message.defect == "hang" and history.evidence.was_interrupted(message.message_id):
-            expected = ("timeout", "poison")
         if expected and message in history.handled:
             yield f"{message} had an effect despite its defect: {message.defect}"
         elif expected and found.isdisjoint(expected):
+            # Faults can use up the crash limit before a timeout is ever recorded.
+            if "poison" in found and exemptions.was_crashed_before_timeout(history, message):
+                continue
             yield f"{message} was never dead-lettered as {' or '.join(expected)}: {sorted(found)}"
 
 
@@ -512,17 +528,16 @@ def _find_leaked(history: History) -> Iterator[str]:
 
 
 def _find_overdue(history: History) -> Iterator[str]:
-    for number, pid in history.overruns:
+    for number, pid, at in history.overruns:
         message = history.publications[number]
-        # Only a supervisor can end a handler that holds the GIL.
-        if not (message.defect == "hold_gil" and history.evidence.is_orphan(pid)):
+        if not exemptions.had_no_supervisor(history, message, pid, at):
             yield f"{message} outlived its timeout in process {pid}: {message.defect}"
 
 
 def _find_misreported(history: History) -> Iterator[str]:
-    for task_id in history.failed_tasks:
+    for task_id, at in history.failed_tasks.items():
         # A task can be skipped or exhausted between its commit and its acknowledgement.
-        if task_id not in history.dead_lettered:
+        if not exemptions.was_removed_before_ack(history, history.by_id[task_id], at):
             yield f"{history.by_id[task_id]} committed but was reported as FAILED"
 
 
@@ -534,24 +549,32 @@ def _find_unthrottled(history: History) -> Iterator[str]:
             claims[message.group].append((effects[0].token / 1_000_000, kept_at))
     for group, all_claims in claims.items():
         gaps = list(_find_rate_gaps(history, group, all_claims))
-        times = (
+        times = sorted(
             at
             for at, kept_at in all_claims
             if not any(start <= at <= end and kept_at >= cutoff for start, end, cutoff in gaps)
         )
-        if at := _find_excess(history, sorted(times)):
+        if at := _find_excess(times, history.losses, history.rolled_back):
             yield f"{group} exceeded its rate limit at {at:.3f}"
+        elif _find_excess(times):
+            history.exempted[exemptions.RATE_USAGE_LOST] += 1
+        elif _find_excess(sorted(at for at, _kept_at in all_claims)):
+            history.exempted[exemptions.RATE_MISSING] += 1
 
 
-def _find_excess(history: History, times: Sequence[float]) -> float | None:
+def _find_excess(
+    times: Sequence[float],
+    all_losses: Sequence[tuple[float, float]] = (),
+    rolled_back: Sequence[tuple[float, float]] = (),
+) -> float | None:
     """Return the first claim that overflows a leaky bucket."""
     allowance = RATE_BURST + RATE_TOLERANCE_SECONDS * RATE_PER_SECOND
-    unused_losses = list(history.losses)
+    unused_losses = list(all_losses)
     level = previous = last_empty_at = 0.0
     for at in times:
         level = max(0.0, level - (at - previous) * RATE_PER_SECOND) + 1
         # A failover also rolls back the state of the rate limiter.
-        if _may_be_rolled_back(history, previous, at):
+        if overlaps(rolled_back, previous, at):
             level = 1
         if level == 1:
             last_empty_at = at
@@ -576,14 +599,15 @@ def _find_rate_gaps(
     sightings = [sighting for sighting in history.rate_sightings if group in sighting.groups]
 
     def find_sighting(after: float) -> float:
-        return next((seen.end for seen in sightings if seen.start > after), math.inf)
+        seen_at = next((seen.end for seen in sightings if seen.start > after), math.inf)
+        return min(seen_at, after + MAX_AFTERMATH_SECONDS)
 
     gap_end = -math.inf
     for start, end in sorted({*history.losses, *history.rolled_back}):
         if (start, end) in history.rolled_back:
             if start <= gap_end:  # The older state may have kept messages but no limit.
                 yield start, (gap_end := find_sighting(end)), -math.inf
-        elif not _may_be_rolled_back(history, start, end):
+        elif not overlaps(history.rolled_back, start, end):
             gap_end = find_sighting(end)
             # The limit is restored before any kept message.
             restored = (at for at, kept_at in claims if kept_at < start and at > end)
@@ -592,19 +616,16 @@ def _find_rate_gaps(
 
 def _find_unheld(control: str, history: History) -> Iterator[str]:
     for hold in history.holds:
-        if hold.control != control or _may_be_rolled_back(history, hold.requested_at, hold.start):
-            continue
-        is_lost_early = any(
-            hold.requested_at <= end and start <= hold.start for start, end in history.losses
-        )
-        for message_id in hold.message_ids:
-            # After a loss, a new message can run until the control is back, even once it is kept.
-            if is_lost_early and history.by_id[message_id].due_at >= hold.requested_at:
-                continue
-            if any(
-                hold.start < at < hold.end for at in history.evidence.get_claim_times(message_id)
+        for message_id in hold.message_ids if hold.control == control else ():
+            message = history.by_id[message_id]
+            claim_times = history.evidence.get_claim_times(message_id)
+            if not all(
+                exemptions.was_sent_before_restore(history, hold, message, at)
+                or exemptions.was_control_undone(history, hold, at)
+                for at in claim_times
+                if hold.start < at < hold.end
             ):
-                yield f"{history.by_id[message_id]} was claimed despite a {control}"
+                yield f"{message} was claimed despite a {control}"
 
 
 def _find_uncancelled(history: History) -> Iterator[str]:

@@ -39,6 +39,7 @@ from django.db.models import Count, Exists, OuterRef
 from proof.commits import oracle
 from proof.commits.cancels import MODES as CANCEL_MODES
 from proof.commits.evidence import Call, Disruption, Evidence
+from proof.commits.exemptions import EXEMPTIONS
 from proof.commits.handler_faults import HANDLER_FAULTS
 from proof.commits.limited_tasks import EQUAL
 from proof.commits.message_kinds import ACTION_KINDS, FORWARDED, KINDS
@@ -107,6 +108,10 @@ def build_report(faults: Iterable[str], *, is_quick: bool) -> dict[str, Any]:
     def events(name: str) -> list[Any]:
         return [record.fields for record in records if record.event == name]
 
+    def first_times(name: str) -> dict[str, float]:
+        named = [record for record in reversed(records) if record.event == name]
+        return {record.fields["id"]: record.wall_ns / 1e9 for record in named}
+
     publications = list(Publication.objects.values_list(*oracle.Publication._fields))
     effects = list(Effect.objects.order_by("pk").values_list(*oracle.Effect._fields))
     tables = {"publications": publications, "effects": effects}
@@ -114,16 +119,18 @@ def build_report(faults: Iterable[str], *, is_quick: bool) -> dict[str, Any]:
     history = oracle.History(
         map(oracle.Publication._make, publications),
         list(map(oracle.Effect._make, effects)),
-        dead_lettered={event["id"] for event in events("dead_lettered")},
+        dead_lettered=first_times("dead_lettered"),
         halted={event["id"] for event in events("halted")},
         verdicts=[oracle.Verdict(**event) for event in events("verdict")],
         evidence=Evidence(
             _read_calls(records),
             [Disruption(pid=event.pop("target"), **event) for event in events("disruption")],
         ),
-        failed_tasks={event["id"] for event in events("task_failed")},
+        failed_tasks=first_times("task_failed"),
         overruns=[
-            (record.fields["number"], record.pid) for record in records if record.event == "overrun"
+            (record.fields["number"], record.pid, record.wall_ns / 1e9)
+            for record in records
+            if record.event == "overrun"
         ],
         rolled_back=[(event["start"], event["end"]) for event in events("rolled_back")],
         losses=[(event["start"], event["end"]) for event in events("loss")],
@@ -150,8 +157,9 @@ def build_report(faults: Iterable[str], *, is_quick: bool) -> dict[str, Any]:
     return {
         "committed": len(publications),
         "effects": len(effects),
-        "dead_lettered": len(history.dead_lettered),
+        "dead_lettered": len(history.dead_since),
         "dead_letter_reasons": _count_reasons(history),
+        "exemptions": {exemption.name: history.exempted[exemption] for exemption in EXEMPTIONS},
         "failovers_beyond_retention": len(history.unprotected),
         "long_snapshots": events("database.long_snapshots"),
         "longest_wait_seconds": round(longest_wait, 1),

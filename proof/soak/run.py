@@ -100,6 +100,7 @@ class Outcome:
             "faults": dict(sorted(self.faults.items())),
             **self.counts,
             "findings": len(self.verdict.findings),
+            "exemptions": self.verdict.exemptions,
             "operator": dict(sorted(self.operator.items())),
             "restarts": self.restarts,
             "drained": not self.undrained,

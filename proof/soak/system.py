@@ -85,10 +85,12 @@ class System:
             raise RuntimeError("there is no replica")
         old, new = self.server, self._replica
         self._wait_for_replica()
+        cut_off_us = time.time_ns() // 1000
         self._replication.block("replies")
         time.sleep(unsent_seconds)  # Writes during this time will be lost.
         killed = old.pid
         old.kill()
+        times = {"cut_off_us": cut_off_us, "killed_us": time.time_ns() // 1000}
         self._replication.close()
         self.server, self._replica, self._replication = new, None, None
         self.send_command("REPLICAOF", "NO", "ONE")
@@ -97,7 +99,7 @@ class System:
         shutil.rmtree(old.directory)
         self._add_replica()
         self._failed_over_ns = time.time_ns()
-        return {"killed": killed, "unsent_seconds": round(unsent_seconds, 2)}
+        return {"killed": killed, "unsent_seconds": round(unsent_seconds, 2), **times}
 
     @property
     def has_confirmed_publishes(self) -> bool:

@@ -92,7 +92,6 @@ def check_history(
                 max_attempts=settings.MAX_ATTEMPTS,
                 max_crashes=settings.MAX_CRASHES,
                 drained=is_drained,
-                tail_lost=system.config.with_replica,
             ),
             audit=audit,
         )

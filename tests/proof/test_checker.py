@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from proof import exemptions
 from proof.checker import Limits, Verdict, check
 from proof.event_log import LogEvent
 from proof.history import ShardState
@@ -147,7 +148,6 @@ def test_valid_histories_have_no_findings():
     assert_valid(done(), handled("invoke", A, 7), handled("invoke", B, 8))
     assert_valid(leased_again(), **HOLDS_A_AGAIN)
     assert_valid(leased_again().add("ack", ("g", 7, A), ["stale", 0]), **HOLDS_A_AGAIN)
-    assert_valid(done(), handled("invoke", A, 6), handled("invoke", B, 8), tail_lost=True)
     assert_valid(leased(), handled("invoke", A, 7, 3), **HOLDS_A, max_attempts=3)
     assert_valid(leased().wait(10).renew(7), killed(10, worker="anna"), **HOLDS_A)
     assert_valid(
@@ -567,6 +567,64 @@ def test_checker_detects_excessive_command_counts_and_lease_durations():
     history = History().publish(A).claim(A, 7, worker="host:17:ab").wait(10).renew(7)
     for kill in (killed(8, worker="host:17:ab"), killed(8, killed=17)):
         assert_violation("I10 after its worker was killed", history, kill, **HOLDS_A)
+
+
+def assert_exempted(
+    exemption: exemptions.Exemption, history: History, *records: LogEvent, **final: Any
+) -> None:
+    """Assert that a history is valid because one exemption applies once."""
+    verdict = check_history(history, *records, **final)
+    applied = {name: count for name, count in verdict.exemptions.items() if count}
+    assert (verdict.findings, applied) == ((), {exemption.name: 1})
+
+
+def test_lease_may_only_be_forgotten_during_a_failover():
+    def list_records(token: int) -> list[LogEvent]:
+        failover = record("fault", "ok", cut_off_us=10 * SECOND_US, killed_us=12 * SECOND_US)
+        return [failover, handled("invoke", A, token), handled("invoke", B, 8)]
+
+    for token in (9 * SECOND_US, 12 * SECOND_US - 1):
+        assert_exempted(exemptions.FORGOTTEN_LEASE, done(), *list_records(token))
+    for token in (9 * SECOND_US - 1, 12 * SECOND_US):
+        assert_violation("I4 matches none of its leases", done(), *list_records(token))
+
+
+def test_suspect_may_only_exceed_the_crash_limit_under_the_lease_that_was_checked():
+    def blame(history: History, token: int) -> History:
+        return history.add("blame", ("g", token, A, "run", "", ""), [1, "", "", ""])
+
+    call, final = handled("invoke", A, 8), {"max_crashes": 1, **HOLDS_A_AGAIN}
+    assert_exempted(exemptions.SUSPECT, blame(leased_again(), 8), call, **final)
+    checked_earlier = blame(leased(), 7).wait(31).claim(A, 8, deliveries=2)
+    assert_violation("I7 after 1 crashes", checked_earlier, call, **final)
+
+
+def test_release_without_an_id_needs_a_valid_lease():
+    def release(history: History) -> History:
+        return history.add(
+            "fetch", turn("release", "g", 7, "", 0, ""), [["ok", 1], [], -1], UNLOCKED
+        )
+
+    assert_exempted(exemptions.ANY_HEAD, release(leased().wait(29)), left=[A])
+    assert_violation("I5 no lease holds it", release(leased().wait(31)), left=[A])
+
+
+def test_call_may_only_run_again_once_the_server_has_forgotten_it():
+    def repeat(seconds: int) -> History:
+        return History().publish(A).wait(seconds).publish(B, depth=1)
+
+    assert_exempted(exemptions.LATE_REPEAT, repeat(591), left=[A, B])
+    assert_violation("I8 had already run", repeat(589), left=[A, B])
+
+
+def test_abandoned_fetch_may_only_claim_once_the_server_has_forgotten_it():
+    def fetch(seconds: int) -> History:
+        history = History().publish(A).add("recover", ("anna", 0, 5, "0", 0, "", "", ""), ["0", 0])
+        row = ["g", "7", 1, "0", "0", element(A)]
+        return history.wait(seconds).add("fetch", ("anna", 5, *turn()[2:]), [[], [row], -1], LOCKED)
+
+    assert_exempted(exemptions.LATE_FETCH, fetch(591), **HOLDS_A)
+    assert_violation("I8 after it was abandoned", fetch(589), **HOLDS_A)
 
 
 def test_verdict_reports_expected_counts():

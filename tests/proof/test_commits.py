@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import subprocess
 import sys
 
@@ -11,6 +12,7 @@ import pytest
 from benchmarks.workloads.servers import connect, running_database
 from groupqueue.core.retries import RetryPolicy
 from proof.commits.evidence import CRASH_LIMIT, Call, Disruption, Evidence
+from proof.commits.exemptions import EXEMPTIONS
 from proof.commits.oracle import (
     CHECKS,
     Cancel,
@@ -86,13 +88,13 @@ def two_limited_calls(second_at, *disruptions, first_end=51, key="concurrency-0"
     return History(messages, effects(1, 2), evidence=Evidence(calls, disruptions), **options)
 
 
-def overrun(defect, *disruptions):
+def overrun(defect, *disruptions, at=58):
     return History(
         [message(1, defect=defect)],
         [],
         verdicts=[dead("timeout")],
         evidence=Evidence([HUNG], [STALL, *disruptions]),
-        overruns=[(1, 7)],
+        overruns=[(1, 7, at)],
     )
 
 
@@ -109,9 +111,9 @@ def changed(claimed_at=100, *, due_at=0, seen_at=(), **options):
     return History([message(1)], rows, changes=changes, unchanged=unchanged, **options)
 
 
-def held(control, claimed_at, published_at=1, **options):
+def held(control, claimed_at, published_at=1, *, end=60, seen_at=math.inf, **options):
     call = Call(("id-1",), pid=7, start=claimed_at, end=100, token=int(claimed_at * 1e6))
-    holds = [Hold(control, ["id-1"], requested_at=48, start=50, end=60)]
+    holds = [Hold(control, ["id-1"], requested_at=48, start=50, end=end, seen_at=seen_at)]
     messages = [message(1, due_at=published_at)]
     return History(messages, effects(1), holds=holds, evidence=Evidence([call]), **options)
 
@@ -130,6 +132,31 @@ def burst_after_loss(*seen_at, kept=(), seen_group="limited-0", **options):
         rate_sightings=[RateSighting([seen_group], at, at + 0.1) for at in seen_at],
         kept_at={f"id-{number}": at for number, at in dict(kept).items()},
     )
+
+
+def ran_after_decline(declined_at, ran_at, **options):
+    calls = [Call(("id-1",), 7, at - 0.1, at + 0.1) for at in (declined_at, ran_at)]
+    rows = [Effect(1, ran_at)]
+    declined = message(1, defect="declined", due_at=max(declined_at, ran_at - 100))
+    return History([declined], rows, evidence=Evidence(calls), **options)
+
+
+def repeated(first_at, second_at, **options):
+    return History(ONE, [Effect(1, first_at), Effect(1, second_at)], **options)
+
+
+def edit_brought_back(ran_at, **options):
+    """Return a history in which a superseded message runs after a loss at 95 and its survivor."""
+    # The messages in between show that the group doesn't starve.
+    rows = [Effect(3, 90), Effect(4, 150), Effect(2, ran_at)]
+    messages = [*PLAIN_EDITS, message(4, order="none")]
+    return History(messages, rows, is_durable=True, **{"losses": [(95, 96)], **options})
+
+
+def burst_long_after_loss(at):
+    messages = [message(number, group="limited-0", due_at=at) for number in range(1, 9)]
+    rows = [Effect(number, at, int(at * 1e6)) for number in range(1, 9)]
+    return History(messages, rows, losses=[(90, 91)])
 
 
 def interleaved(**options):
@@ -171,19 +198,26 @@ VIOLATIONS = {
         [message(1, order="none"), message(2, order="none")], [Effect(2, 100), Effect(1, 200)]
     ),
     "lost without once": History([message(1, **PLAIN)], []),
-    "lost dead letter": History(ONE, [], dead_lettered={"id-1"}),
+    "lost dead letter": History(ONE, [], dead_lettered={"id-1": 4}),
     "lost last edit": History(EDITS, effects(2)),
     "lost edit before another topic": History(SEPARATED_EDITS, effects(2, 3)),
-    "lost redriven last edit": History(EDITS, effects(2), dead_lettered={"id-3"}),
+    "lost redriven last edit": History(EDITS, effects(2), dead_lettered={"id-3": 4}),
     "reordered stale edit": History(EDITS, effects(3, 2), rolled_back=[(0, 1), (101, 102)]),
     "reordered by a failover": swapped({}, {}, rolled_back=[(99, 101)]),
     "duplicated": History(TWO, effects(1, 2, 1)),
-    "duplicated by a redrive": History(ONE, effects(1, 1), dead_lettered={"id-1"}),
+    "duplicated by a redrive": History(ONE, effects(1, 1), dead_lettered={"id-1": 4}),
     "duplicated in a concurrent group": History([message(1, order="none")], effects(1, 1)),
     "duplicated within the retention": History(ONE, effects(1, 1), unprotected=[(80, 99)]),
     "revived": withdrawn(52),
     "revived by a flush": withdrawn(52, losses=[(49, 53)]),
     "revived despite unrelated rollbacks": withdrawn(60, rolled_back=[(40, 49), (52, 55)]),
+    "revived once task despite a rollback": History(
+        [message(1, defect="withdrawn")],
+        [Effect(1, 52, 49_000_000)],
+        withdrawals=[Withdrawal("id-1", 50, 51, is_task=True)],
+        rolled_back=[(49, 53)],
+        is_durable=True,
+    ),
     "late": History([message(1, defect="declined"), message(2)], effects(2, 1)),
     "reverted": changed(seen_at=[52, 49]),
     "reverted due time": changed(52, due_at=56),
@@ -218,12 +252,12 @@ VIOLATIONS = {
     "partial": History(ONE, [Effect(1, 100, is_complete=False)]),
     "early": History([message(1, **DELAY)], [Effect(1, 5.99)]),
     "early although skipped": History(
-        [message(1, **DELAY)], [Effect(1, 5)], dead_lettered={"id-1"}
+        [message(1, **DELAY)], [Effect(1, 5)], dead_lettered={"id-1": 4}
     ),
     "early despite a hold": History([message(1, delay=5, due_at=6)], [Effect(1, 5)]),
     "reordered": swapped({}, {}),
     "reordered without once": swapped(PLAIN, PLAIN),
-    "reordered by a dead letter": swapped({}, {}, dead_lettered={"id-2"}),
+    "reordered by a dead letter": swapped({}, {}, dead_lettered={"id-2": 4}),
     "reordered behind a hold": swapped({"delay": 5, "due_at": 6}, {}),
     "reordered by a scheduled message": swapped({}, ETA),
     "reordered etas": swapped(ETA, ETA | {"due_at": 7}),
@@ -261,7 +295,7 @@ VIOLATIONS = {
     "discarded for a neighbour's defect": exhausted("defective"),
     "discarded for a neighbour's fault": exhausted("injected"),
     "discarded after an earlier skip": History(
-        ONE, effects(1), dead_lettered={"id-1"}, verdicts=[dead("poison")]
+        ONE, effects(1), dead_lettered={"id-1": 4}, verdicts=[dead("poison")]
     ),
     "discarded poison that never ran alone": exhausted(
         "poison", [SOLO, NEIGHBOUR], [KILL], "crash"
@@ -277,7 +311,7 @@ VIOLATIONS = {
     "leaked": History(CHILDREN, effects(1, 2, 3)),
     "overdue": overrun("hold_gil"),
     "overdue without a supervisor": overrun("hang", ORPHAN),
-    "misreported": History(ONE, effects(1), failed_tasks={"id-1"}),
+    "misreported": History(ONE, effects(1), failed_tasks={"id-1": 101}),
     "unthrottled": limited(*[100] * 8),
     "unthrottled slightly": limited(*(100 + number / 3 for number in range(60))),
     "unthrottled after the limit was restored": burst_after_loss(99),
@@ -322,10 +356,12 @@ VALID = {
     "repeated without once": History([message(1, **PLAIN), message(2)], effects(1, 2, 1)),
     "repeated beyond the retention": History(ONE, effects(1, 1), unprotected=[(99, 101)]),
     "held message skipped and redriven": History(
-        [message(1, delay=5, due_at=6)], [Effect(1, 5)], dead_lettered={"id-1"}
+        [message(1, delay=5, due_at=6)], [Effect(1, 5)], dead_lettered={"id-1": 4}
     ),
     "superseded": History(EDITS, effects(3)),
-    "superseded after a redrive": History(SEPARATED_EDITS, effects(2, 3), dead_lettered={"id-1"}),
+    "superseded after a redrive": History(
+        SEPARATED_EDITS, effects(2, 3), dead_lettered={"id-1": 4}
+    ),
     "edit restored by a failover": History(EDITS, effects(3, 2), rolled_back=[(99, 101)]),
     "edit sent again by a stalled process": History(
         [*PLAIN_EDITS[:2], message(3, due_at=97)],
@@ -347,7 +383,7 @@ VALID = {
     ),
     "different groups": swapped({}, {"group": "other"}),
     "concurrent group": swapped({"order": "none"}, {"order": "none"}),
-    "redriven": swapped({}, {}, dead_lettered={"id-1"}, verdicts=[dead("skipped")]),
+    "redriven": swapped({}, {}, dead_lettered={"id-1": 4}, verdicts=[dead("skipped")]),
     "killed in quarantine": exhausted("poison", [SOLO, NEIGHBOUR._replace(end=49.9)], [KILL]),
     "alone in its process": exhausted("poison", [SOLO, NEIGHBOUR._replace(pid=8)], [KILL]),
     "reused pid": exhausted("poison", [SOLO, NEIGHBOUR._replace(start=1)], [KILL]),
@@ -370,7 +406,7 @@ VALID = {
     "published once": History(CHILDREN[:2], effects(1, 2)),
     "leased on two primaries": interleaved(rolled_back=[(49, 53)], is_durable=True),
     "task without a token": History(TWO, [Effect(1, 100, token=8), Effect(2, 100)]),
-    "skipped task": History(ONE, effects(1), failed_tasks={"id-1"}, dead_lettered={"id-1"}),
+    "skipped task": History(ONE, effects(1), failed_tasks={"id-1": 101}, dead_lettered={"id-1": 4}),
     "within the rate": limited(100, *(100 + number / 2 for number in range(60))),
     "rate limiter rolled back": limited(*[100] * 8, rolled_back=[(99, 101)]),
     "new messages before the limit was restored": burst_after_loss(89, 90.5, 101),
@@ -393,7 +429,7 @@ VALID = {
     "withdrawal rolled back": withdrawn(60, rolled_back=[(49, 53)]),
     "changed": changed(56, due_at=56, seen_at=[49, 50.5]),
     "claimed before it was postponed": changed(50.5, due_at=56),
-    "postponed, skipped and redriven": changed(52, due_at=56, dead_lettered={"id-1"}),
+    "postponed, skipped and redriven": changed(52, due_at=56, dead_lettered={"id-1": 4}),
     "change rolled back": changed(52, due_at=56, seen_at=[52], rolled_back=[(49, 53)]),
     "eta not yet due": swapped(ETA, {}),
     "hold published before an eta": swapped(ETA, {"delay": 5, "due_at": 7}),
@@ -401,6 +437,176 @@ VALID = {
     "delay from a slow commit": swapped(DELAY, {"due_at": 50}),
     "due time rounded": History([message(1, **ETA)], [Effect(1, 5.999)]),
 }
+STALLED = {"unprotected": [(890, 900)]}
+FLUSHED = {"published_at": 49, "losses": [(48.5, 49)], "end": 5000}
+SKIPPED_HOLD = [message(1, delay=5, due_at=6)]
+AT_CRASH_LIMIT = HUNG._replace(crashes=2, end=52)
+EXEMPTED = {
+    "inbox record pruned before a failover": {
+        "inside": [
+            ran_after_decline(895, 1010, **STALLED),
+            repeated(100, 220, unprotected=[(99, 101)]),
+        ],
+        "outside": [
+            ran_after_decline(4, 5, **STALLED),
+            ran_after_decline(889, 895, **STALLED),
+            ran_after_decline(901, 910, **STALLED),
+            ran_after_decline(899, 1021, **STALLED),
+            repeated(98, 110, unprotected=[(99, 101)]),
+            repeated(100, 222, unprotected=[(99, 101)]),
+        ],
+    },
+    "dead letter overtaken": {
+        "inside": [
+            swapped({}, {}, dead_lettered={"id-1": 99}),
+            ran_after_decline(4, 10, dead_lettered={"id-1": 9}),
+            VALID["overtaken after an excused verdict"],
+        ],
+        "outside": [
+            swapped({}, {}, dead_lettered={"id-1": 101}),
+            ran_after_decline(4, 10, dead_lettered={"id-1": 11}),
+            swapped(
+                {},
+                {},
+                verdicts=[Verdict("id-1", "poison", at=102)],
+                evidence=Evidence([SOLO._replace(start=101)], [Disruption("kill", 101, 101, 7)]),
+            ),
+        ],
+    },
+    "dead letter superseded after a redrive": {
+        "inside": [History(SEPARATED_EDITS, effects(2, 3), dead_lettered={"id-1": 99})],
+        "outside": [History(SEPARATED_EDITS, effects(2, 3), dead_lettered={"id-1": 101})],
+    },
+    "dead letter due at once": {
+        "inside": [
+            History(SKIPPED_HOLD, [Effect(1, 5)], dead_lettered={"id-1": 4.9}),
+            changed(52, due_at=56, dead_lettered={"id-1": 52}),
+        ],
+        "outside": [
+            History(SKIPPED_HOLD, [Effect(1, 5)], dead_lettered={"id-1": 5.1}),
+            changed(52, due_at=56, dead_lettered={"id-1": 54}),
+        ],
+    },
+    "committed task dead-lettered": {
+        "inside": [History(ONE, effects(1), failed_tasks={"id-1": 9}, dead_lettered={"id-1": 8})],
+        "outside": [History(ONE, effects(1), failed_tasks={"id-1": 7}, dead_lettered={"id-1": 8})],
+    },
+    "healthy message crashed by a fault": {
+        "inside": [exhausted("poison", [FINISHED], [Disruption("kill", 53, 53, pid=7)])],
+        "outside": [
+            exhausted("poison", [FINISHED], [Disruption("kill", at, at, pid=7)])
+            for at in (46.9, 53.2)
+        ],
+    },
+    "healthy message timed out": {
+        "inside": [
+            exhausted("timeout", [HUNG._replace(end=50.8)]),
+            exhausted("timeout", [HUNG], [Disruption("stall", 52.9, 55)]),
+        ],
+        "outside": [
+            exhausted("timeout", [HUNG._replace(end=50.7)]),
+            exhausted("timeout", [HUNG], [Disruption("stall", 53.1, 55)]),
+        ],
+    },
+    "hanging message crashed by a fault": {
+        "inside": [exhausted("poison", [AT_CRASH_LIMIT], [Disruption("kill", 54, 54, 7)], "hang")],
+        "outside": [exhausted("poison", [AT_CRASH_LIMIT], [Disruption("kill", 56, 56, 7)], "hang")],
+    },
+    "GIL held without a supervisor": {
+        "inside": [overrun("hold_gil", ORPHAN, at=79)],
+        "outside": [overrun("hold_gil", ORPHAN, at=at) for at in (49, 81)],
+    },
+    "action rolled back": {
+        "inside": [
+            withdrawn(60, rolled_back=[(50.9, 53)]),
+            changed(seen_at=[52], rolled_back=[(40, 50.1)]),
+        ],
+        "outside": [
+            withdrawn(60, rolled_back=[(40, 49.9), (51.1, 53)]),
+            changed(seen_at=[52], rolled_back=[(40, 49.9), (51.1, 53)]),
+        ],
+    },
+    "leases on two primaries": {
+        "inside": [interleaved(rolled_back=[(51.9, 53)], is_durable=True)],
+        "outside": [interleaved(rolled_back=[(40, 49.9), (52.1, 53)], is_durable=True)],
+    },
+    "superseded message brought back": {
+        "inside": [edit_brought_back(215), VALID["edit restored by a failover"]],
+        "outside": [edit_brought_back(217), edit_brought_back(215, losses=[(216, 217)])],
+    },
+    "new message before a control was back": {
+        "inside": [held("pause", 78, **FLUSHED), held("pause", 54, seen_at=55, **FLUSHED)],
+        "outside": [
+            held("pause", 80, **FLUSHED),
+            held("pause", 4000, **FLUSHED),
+            held("pause", 56, seen_at=55, **FLUSHED),
+            held("pause", 55, published_at=49, losses=[(47, 47.9), (50.1, 51)]),
+            held("stop", 55, published_at=47.9, losses=[(48.5, 49)]),
+        ],
+    },
+    "control rolled back": {
+        "inside": [
+            held("pause", 78, end=5000, rolled_back=[(47, 49)]),
+            held("pause", 58, seen_at=55, rolled_back=[(54, 57)], **FLUSHED),
+        ],
+        "outside": [
+            held("pause", 80, end=5000, rolled_back=[(47, 49)]),
+            held("pause", 55, rolled_back=[(40, 47.9), (50.1, 53)]),
+            held("pause", 58, seen_at=55, rolled_back=[(56, 57)], **FLUSHED),
+        ],
+    },
+    "rate limit not yet restored": {
+        "inside": [burst_after_loss(100.1), burst_long_after_loss(210)],
+        "outside": [burst_after_loss(99.8), burst_long_after_loss(212)],
+    },
+    "usage of a rate limit lost": {
+        "inside": [
+            VALID["one more burst for each loss"],
+            limited(*[100] * 5, *[100.1] * 5, rolled_back=[(100.04, 100.06)]),
+        ],
+        "outside": [
+            burst_after_loss(
+                kept=dict.fromkeys(range(1, 10), 89), losses=[(99, 99.9), (99.5, 99.9)]
+            ),
+            limited(*[100] * 5, *[100.1] * 5, rolled_back=[(100.14, 100.16)]),
+        ],
+    },
+    "call without its slot": {
+        "inside": [VALID["slot released"], two_limited_calls(50.5, losses=[(53.4, 54)])],
+        "outside": [
+            two_limited_calls(50.5, Disruption("release", 54.1, 54.1, token=50_000_000)),
+            two_limited_calls(50.5, losses=[(49, 49.9), (53.6, 54)]),
+        ],
+    },
+    "slow machine": {
+        "inside": [waiting_under_load(gap_seconds=0.14)],
+        "outside": [waiting_under_load(gap_seconds=0.13), VIOLATIONS["starved by a standstill"]],
+    },
+}
+"""For each exemption, histories just inside and just outside its window of time."""
+
+
+@pytest.mark.parametrize("exemption", EXEMPTIONS, ids=lambda exemption: exemption.name)
+def test_exemption_only_applies_within_its_window(exemption):
+    histories = EXEMPTED[exemption.name]
+    for number, history in enumerate(histories["inside"]):
+        assert (find_violations(history), history.exempted[exemption] > 0) == ({}, True), number
+    for number, history in enumerate(histories["outside"]):
+        assert (len(find_violations(history)), history.exempted[exemption]) == (1, 0), number
+
+
+def test_exemptions_are_not_counted_without_a_violation():
+    faults = {"losses": [(0, 200)], "rolled_back": [(0, 200)], "unprotected": [(0, 200)]}
+    histories = [
+        History(TWO, effects(1, 2), dead_lettered={"id-1": 4}, is_durable=True, **faults),
+        withdrawn(None, **faults),
+        changed(56, due_at=56, **faults),
+        held("pause", 61, **faults),
+        limited(100, 101, **faults),
+        two_limited_calls(51.1, **faults),
+    ]
+
+    assert [(find_violations(item), item.exempted.total()) for item in histories] == [({}, 0)] * 6
 
 
 @pytest.mark.parametrize("case", VIOLATIONS)

@@ -10,6 +10,7 @@ from proof.commits.interruptions.checker import (
     Message,
     Start,
     Write,
+    count_exemptions,
     find_violations,
 )
 
@@ -54,3 +55,13 @@ def test_every_check_has_a_test_case():
 @pytest.mark.parametrize("case", VALID)
 def test_checker_accepts_documented_behaviour(case):
     assert find_violations(VALID[case]) == {}
+
+
+def test_only_waits_that_a_deployment_excuses_are_counted():
+    histories = [
+        VALID["delayed by deployments"],
+        VALID["finished in time"],
+        VIOLATIONS["starved beside deployments"],
+    ]
+
+    assert [sum(count_exemptions(history).values()) for history in histories] == [1, 0, 0]

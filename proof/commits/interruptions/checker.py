@@ -8,8 +8,16 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from proof.commits.oracle import MAX_WAIT_SECONDS
+from proof.exemptions import Exemption
 
 Period = tuple[float, float]
+
+NO_WORKER = Exemption(
+    "only worker being replaced",
+    "docs/concepts/guarantees.md",
+    "A running worker must have its handler.",
+)
+"""From a shutdown until the next worker has started."""
 
 
 class Message(NamedTuple):
@@ -64,6 +72,13 @@ def get_wait(message: Message, until: float, deployments: Sequence[Period]) -> f
 def find_violations(history: History) -> dict[str, list[str]]:
     """Return the descriptions of all violations, keyed by check name."""
     return {name: found for name, check in CHECKS.items() if (found := list(check(history)))}
+
+
+def count_exemptions(history: History) -> dict[str, int]:
+    """Return how many messages would have starved if deployments counted as waiting."""
+    without_deployments = history._replace(deployments=())
+    count = len(list(_find_starved(without_deployments))) - len(list(_find_starved(history)))
+    return {NO_WORKER.name: count}
 
 
 def _find_starved(history: History) -> Iterator[str]:

@@ -89,5 +89,6 @@ def _build_report(traffic: Traffic, faults: Faults, names: tuple[str, ...]) -> d
     return {
         "published": len(history.messages),
         "longest_wait_seconds": round(max(map(history.get_wait, finished), default=0), 1),
+        "exemptions": checker.count_exemptions(history),
         **summarize({key: counts[key] for key in keys}, violations),
     }
