@@ -24,6 +24,7 @@ from tests.promises.api import describe, find_breaks, select_documented
         "24ed4299",
         "405f494b",
         "fad6cfcc",
+        "bed942f6",
     ],
 )
 def test_api_is_backwards_compatible(release: str) -> None:

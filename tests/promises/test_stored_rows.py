@@ -2,8 +2,9 @@
 
 `store_rows.py` (commit ce9bbe3), `store_records.py` (commit 1a460bf0), `store_kept.py` and
 `store_recovery.py` (commit 10a58a04), `store_controls.py` (commit 6ef0ffe8), `store_tasks.py`
-(commit f01d80dd), `store_links.py` (commit f5100a06), `store_types.py` (commit 405f494b) and
-`store_outcomes.py` (commit fad6cfcc) generated the data and describe each group.
+(commit f01d80dd), `store_links.py` (commit f5100a06), `store_types.py` (commit 405f494b),
+`store_outcomes.py` (commit fad6cfcc) and `store_endings.py` (commit bed942f6) generated the data
+and describe each group.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ from groupqueue.outbox import queries
 from groupqueue.outbox.durable.journal import apply_journal
 from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.inbox import queries as inbox_queries
-from groupqueue.outbox.models import KeptMessage, OutgoingMessage
+from groupqueue.outbox.models import KeptMessage, OutgoingMessage, QueueState
 from groupqueue.outbox.relay import TableRelay
 from groupqueue.registry import tasks as task_registry
 from groupqueue.reports.problems.reading import read_evidence
@@ -54,7 +55,8 @@ from groupqueue.transport.connections import get_transport
 from groupqueue.worker import known_tasks
 from support.servers import Server
 from tests.management.conftest import run_cli
-from tests.promises import catalogue, ledger
+from tests.promises import accounts, catalogue, ledger
+from tests.promises.store_endings import is_form_repeated
 from tests.promises.store_links import EVICTED_AGE_SECONDS
 from tests.promises.store_outcomes import Source
 from tests.promises.store_recovery import HISTORY, TIMEOUT_ERROR
@@ -120,6 +122,10 @@ from_405f494b = pytest.mark.parametrize(
 FILE_FAD6CFCC = Path(__file__).with_name("release-fad6cfcc.json")
 from_fad6cfcc = pytest.mark.parametrize(
     ("migration", "file"), [pytest.param("0006_listing_function", FILE_FAD6CFCC, id="fad6cfcc")]
+)
+FILE_BED942F6 = Path(__file__).with_name("release-bed942f6.json")
+from_bed942f6 = pytest.mark.parametrize(
+    ("migration", "file"), [pytest.param("0007_inbox_endings", FILE_BED942F6, id="bed942f6")]
 )
 
 Handled = dict[str, list[Any]]
@@ -196,6 +202,8 @@ def load_row(row: dict[str, Any], shift_ms: int) -> dict[str, Any]:
         times |= dict.fromkeys(("committed_ms", "due_ms"), shift_ms)
         shifts = {name: shift for name, shift in times.items() if row[name]}
         binary = ["envelope", "group_name", *(["dead"] if row["dead"] else [])]
+    if row.get("error"):  # An inbox record with an ending.
+        binary.append("error")
     if "name_key" in row:  # A mirrored control.
         binary = ["name"]
         if row["name"].startswith("T"):  # The mirror token, followed by the time of the mirroring.
@@ -862,3 +870,83 @@ def test_removed_controls_are_not_restored(default_client: redis.Redis) -> None:
         True,
         False,
     ]
+
+
+@from_bed942f6
+@pytest.mark.usefixtures("migrated")
+def test_calls_that_the_inbox_has_ended_end_in_the_same_way(ids: dict[str, str]) -> None:
+    assert not cancel(ids["committed"])
+
+    run_until_empty(raise_errors=False)
+
+    assert shop.calls == []
+    for prefix in ("", "superseded by "):
+        declined, cancelled, committed = (
+            accounts.debit.get_result(ids[prefix + state])
+            for state in ("declined", "cancelled", "committed")
+        )
+        [error] = declined.errors
+        assert (error.exception_class, error.message) == (LookupError, "No funds.")
+        assert cancelled.errors[-1].exception_class is TaskCancelled
+        assert committed.status == "SUCCESSFUL"
+    assert get_queue().check_integrity().faults == ()
+
+
+@from_bed942f6
+@pytest.mark.usefixtures("migrated")
+def test_attempts_of_calls_that_were_asked_to_stop_are_readable(ids: dict[str, str]) -> None:
+    assert run_until_empty("workers").processed == 0
+
+    failed = run_cli("message", ids["failed"], "--queue=workers", "--json").document
+    assert [attempt["outcome"] for attempt in failed["attempts"]] == ["cancelled"]
+    assert shop.charge.get_result(ids["failed"]).errors[0].message == "Stopped halfway."
+    interrupted = shop.charge.get_result(ids["interrupted"])
+    assert (interrupted.status, interrupted.worker_ids) == ("FAILED", ["lost-worker"])
+
+
+@from_bed942f6
+@pytest.mark.usefixtures("shift_ms")
+def test_origin_is_the_projects_frame_at_the_end_of_the_traceback() -> None:
+    [letter] = get_queue("jobs").dead_letters().letters
+
+    assert "accounts.py" in letter.origin
+
+
+@from_bed942f6
+@pytest.mark.usefixtures("shift_ms")
+def test_form_that_an_older_process_has_received_is_repeated(
+    default_client: redis.Redis, file: Path
+) -> None:
+    default_client.flushdb()
+    restore(default_client, file)  # The record only lasts for ten minutes.
+
+    assert is_form_repeated()
+
+
+@from_bed942f6
+@pytest.mark.usefixtures("migrated")
+def test_first_mirror_token_does_not_hide_the_loss_of_an_earlier_one(
+    default_client: redis.Redis,
+) -> None:
+    queue = get_queue()
+    # Another relay has saved an earlier token, and Redis has lost that token and the pause.
+    saved = QueueState.objects.get(name_key=queries.get_digest(b"T0"))
+    _token, *rest = json.loads(saved.value)
+    saved.value = json.dumps([f"{1:012x}{0:012x}-0", *rest])
+    saved.save()
+    default_client.hdel(f"{queue.prefix}:paused", "paused")
+
+    TableRelay("default", "default", "relay", get_transport()).poll(leader_only=False)
+
+    assert queue.resume("paused")
+
+
+def test_pickled_task_of_bed942f6_can_be_loaded() -> None:
+    stored = json.loads(FILE_BED942F6.read_text())["pickle"]
+    assert pickling.restore_task.__name__ in stored
+    if django.VERSION >= (6, 0):
+        pytest.skip("requires the version of Django that pickled the task")
+
+    task = pickle.loads(stored.encode("latin-1"))
+
+    assert (task.func, task.priority, task.once) == (accounts.debit.func, 5, True)
