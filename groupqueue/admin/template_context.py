@@ -170,7 +170,7 @@ def _other_queues_notices(page: str, context: PageContext) -> Iterator[Notice]:
     required = PAGES[page].required_param
     params = {required: context.params[required]} if required else {}
     links = [
-        Cell(_("Check %s") % name, link=context.for_queue(name).url(page, **params))
+        Cell(_("Open queue “%s”") % name, link=context.for_queue(name).url(page, **params))
         for name in others
     ]
     text = _("This page only covers queue “%s”.") % context.queue_name

@@ -98,12 +98,14 @@ def read_story(queue: PartialQueue, group: str, *, start: int, with_arguments: b
     page = queue.peek(group, start=start, limit=STEPS_PER_SOURCE)
     related = find_group_messages(queue, group)
     failing = _explain_halted_message(queue, group, explanation) or explanation
-    steps = {message.id: _waiting_step(message) for message in page.messages}
+    # A concurrent group's started messages come first, but Redis sorts them by their state.
+    started_count = max(0, explanation.group.started - start)
+    started = sorted(page.messages[:started_count], key=lambda message: message.id)
+    messages = [*started, *page.messages[started_count:]]
+    steps = {message.id: _waiting_step(message) for message in messages}
+    steps |= {step.id: step for step in _read_started(queue, group, started)}
     is_running_concurrently = explanation.group.started and not explanation.halted_id
     current_id = "" if is_running_concurrently else failing.group.head_id
-    if explanation.group.started:
-        started = list(steps.values())[: max(0, explanation.group.started - start)]
-        steps |= {step.id: step for step in _add_statuses(queue, group, started)}
     current = steps.get(current_id) or _read_step(queue, group, current_id)
     if current:
         current = steps[current_id] = _add_head_state(current, failing)
@@ -118,7 +120,7 @@ def read_story(queue: PartialQueue, group: str, *, start: int, with_arguments: b
         related=related,
         finished=[step for step in finished if step.id not in steps],
         current=current,
-        queued=[steps[message.id] for message in page.messages],
+        queued=[steps[message.id] for message in messages],
         upcoming=[step for step in upcoming.values() if step.id not in steps],
     )
 
@@ -181,9 +183,11 @@ def _add_head_state(step: Step, head: Explanation) -> Step:
     return replace(step, state=state, error=view.last_error)
 
 
-def _add_statuses(queue: PartialQueue, group: str, started: Sequence[Step]) -> Iterator[Step]:
+def _read_started(
+    queue: PartialQueue, group: str, started: Sequence[StoredMessage]
+) -> Iterator[Step]:
     """Yield a concurrent group's started steps, each with its own state and error."""
-    steps = [step for step in started if step.id.isalnum()]
+    steps = [_waiting_step(message) for message in started if message.id.isalnum()]
     read = partial(read_queued_statuses, messages=[(group, step.id) for step in steps])
     statuses = queue.run(queue.shards.run_for_group(group, read)) if steps else []
     for step, status in zip(steps, statuses, strict=True):

@@ -241,7 +241,7 @@ def test_each_started_step_of_a_concurrent_group_has_its_own_state(admin_client:
 
     page = open_group(admin_client)
 
-    assert sorted((step.call, step.status, step.error) for step in page.steps) == [
+    assert [(step.call, step.status, step.error) for step in page.steps] == [
         ("note 0", "running", ""),
         ("note 1", "retrying", "OSError: boom"),
         ("note 2", "waiting", ""),

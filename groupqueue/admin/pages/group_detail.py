@@ -86,7 +86,7 @@ def _other_queue_notices(context: PageContext) -> Iterator[Notice]:
     group = context.params["group"]
     for sighting in find_group_elsewhere(context.queue_name, group):
         url = context.for_queue(sighting.queue).url("group", group=group)
-        link = Cell(_("Open it in %s") % sighting.queue, link=url)
+        link = Cell(_("Open it in queue “%s”") % sighting.queue, link=url)
         yield Notice(text=sighting.text, links=[link])
 
 

@@ -156,12 +156,12 @@ def _current_facts(step: Step, story: Story) -> Iterator[Cell]:
             yield Cell(_("attempt %s") % formatting.format_number(view.deliveries))
     elif step.state in ("retrying", "halted"):
         failed = formatting.ago(failing.failed_at or view.held_since)
-        if failed.title:
-            yield replace(failed, text=_("failed %s") % failed.text)
-        if view.deliveries:
-            yield _attempts_cell(view.deliveries)
+        if failed.title:  # The time is known.
+            yield failed
         if step.state == "halted":
             yield formatting.reason(view.held_reason)
+        elif view.deliveries:
+            yield _attempts_cell(view.deliveries)
 
 
 def _current_texts(step: Step, story: Story, context: PageContext) -> Iterator[Text]:
