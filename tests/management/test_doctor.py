@@ -193,6 +193,16 @@ def test_doctor_still_reports_an_error_among_many_warnings(helper: QueueHelper) 
     assert helper.claim().group == "group"
 
 
+def test_skipped_check_of_the_data_is_no_all_clear(
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The data isn't checked during resharding, whose own warning can be silenced.
+    monkeypatch.setattr("groupqueue.management.subcommands.doctor._audit", lambda _queue: None)
+    monkeypatch.setattr("groupqueue.management.subcommands.doctor._check_servers", lambda _: [])
+
+    assert run_cli("doctor").stdout.endswith("no problems found in the part that was checked\n")
+
+
 def test_aborted_check_reports_the_offending_key(helper: QueueHelper) -> None:
     helper.publish("group")
     helper.client.delete(KEYS.named("prio"))

@@ -16,6 +16,7 @@ from groupqueue.transport.connections import get_transport
 from support.servers import free_port
 from tests.admin.conftest import admin_url, get_page
 from tests.management.conftest import CommandResult, QueueHelper, run_cli
+from tests.management.sharded_queue import GROUPS, SHARDS
 from tests.table_rows import row
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db]
@@ -94,6 +95,20 @@ def test_unreachable_queue_is_named_and_changes_no_exit_code(settings: Any) -> N
         assert result.code == code
         assert "Queue far couldn't be read" in result.stdout
         assert get_suggestion(result, "far")[0] == get_suggestion(result, "mail")[0] == arguments[0]
+
+
+@pytest.mark.usefixtures("helper")
+def test_group_is_found_in_any_shard_of_the_other_queue(settings: Any) -> None:
+    default = settings.GROUPQUEUE["default"]
+    mail = {"CONNECTION": default["CONNECTION"], "SHARDS": SHARDS}
+    settings.GROUPQUEUE = {"default": default, "mail": mail}
+    for group in GROUPS:
+        publish("note", 1, group=group, queue="mail", on_commit=False)
+        get_queue("mail").pause(group)
+
+    assert f"0 retrying, {SHARDS} blocked" in run_cli("errors").stdout
+    for group in GROUPS:
+        assert "In queue mail, this group is paused." in run_cli("peek", group).stdout
 
 
 @pytest.mark.usefixtures("halted_id")
