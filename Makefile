@@ -34,7 +34,7 @@ TEMPLATES := $(shell find groupqueue demo -name '*.html' 2>/dev/null)
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo demo-admin test test-both test-all test-long test-browser test-windows model mutants fuzz simulate soak commits deploys full-redis web-servers cluster matrix matrix-corners prereleases clients lint format constraints reference screenshots docs performance bench bench-workloads scale bench-peers bench-postgresql guard fleet fairness build clean
+.PHONY: help install demo demo-admin test test-both test-all test-long test-browser test-windows model mutants fuzz simulate simulate-mutants soak commits deploys full-redis web-servers cluster matrix matrix-corners prereleases clients lint format constraints reference screenshots docs performance bench bench-workloads scale bench-peers bench-postgresql guard fleet fairness build clean
 .NOTPARALLEL:
 
 help: ## List the available targets
@@ -102,6 +102,10 @@ simulate: $(TEST) ## Simulate the durable protocol under faults (SEED=7 COUNT=10
 	@$(RUN) -m proof.simulation $(call given,SEED,--seed) $(call given,COUNT,--count) \
 		$(call given,SECONDS,--seconds) $(call given,SMALL_WORLD,--small) \
 		$(call given,PLAN,--plan) $(if $(TRACE),--trace)
+
+simulate-mutants: $(TEST) ## Check that the simulator finds reverted fixes and random mutants (COUNT=100 SEED=7)
+	@$(RUN) -m proof.simulation.mutants --reverts
+	@$(RUN) -m proof.simulation.mutants --count $(COUNT) --seed $(SEED) $(if $(WITHIN),--within $(WITHIN))
 
 soak: $(TEST) ## Run the fault-injection soak test (SECONDS=3600 SEED=7 SERVER=redis KEEP=1)
 	@$(RUN) -m proof.soak --seconds $(SECONDS) --seed $(SEED) --server $(SERVER) $(if $(KEEP),--keep)

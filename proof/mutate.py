@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import ast
+import contextlib
 import os
 import random
 import re
@@ -189,6 +190,26 @@ def _filter_compiling(mutants: Sequence[Mutant], sources: dict[str, bytes]) -> I
 # Running the tests ---------------------------------------------------------------------------
 
 
+def copy_checkout(root: Path, folder: Path) -> Path:
+    """Copy a checkout's sources into a folder, and return the copy."""
+    return shutil.copytree(root, folder / "copy", ignore=NOT_COPIED)
+
+
+@contextlib.contextmanager
+def rewrite(path: Path, source: bytes) -> Iterator[None]:
+    """Replace a source file for the duration of the block."""
+    # Python would use the cached code if the size and the second of the change were the same.
+    cache = Path(cache_from_source(str(path)))
+    original = path.read_bytes()
+    cache.unlink(missing_ok=True)
+    path.write_bytes(source)
+    try:
+        yield
+    finally:
+        cache.unlink(missing_ok=True)
+        path.write_bytes(original)
+
+
 def run_tests(
     copy: Path,
     command: Sequence[str],
@@ -233,11 +254,8 @@ def survives(mutant: Mutant, copy: Path, command: Sequence[str], seconds: float)
     """Run the tests with a mutant, print the result, and return whether they passed."""
     path = copy / mutant.path
     source = path.read_bytes()
-    # Python would use the cached code if the size and the second of the change were the same.
-    Path(cache_from_source(str(path))).unlink(missing_ok=True)
-    path.write_bytes(mutant.apply(source))
-    failure = run_tests(copy, command, seconds)
-    path.write_bytes(source)
+    with rewrite(path, mutant.apply(source)):
+        failure = run_tests(copy, command, seconds)
     result = f"killed    {mutant.describe(source)}  ({failure})"
     print(result if failure else f"SURVIVED  {mutant.describe(source)}", flush=True)
     return not failure
@@ -259,7 +277,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     mutants = survivors = sample(root, options.seed, options.count, options.within)
     has_tests = False
     with tempfile.TemporaryDirectory() as folder:
-        copy = shutil.copytree(root, Path(folder) / "copy", ignore=NOT_COPIED)
+        copy = copy_checkout(root, Path(folder))
         for selection in options.tests or [""]:
             if not survivors:
                 break

@@ -15,6 +15,7 @@ from proof.simulation.simulator import Outcome, Simulator
 from proof.simulation.steps import Plan
 
 MAX_SHRUNK_PER_KIND = 3
+MAX_SHRINK_CALLS = 60_000
 PRINTED_TRACE_LINES = 400
 PRINTED_TRACE_WIDTH = 160
 
@@ -23,7 +24,7 @@ class Campaign:
     """The runs of one command."""
 
     def __init__(
-        self, simulator: Simulator, evidence: Path, *, shrinks: bool, with_digest: bool
+        self, simulator: Simulator, evidence: Path | None, *, shrinks: bool, with_digest: bool
     ) -> None:
         self.simulator = simulator
         self.failures: list[str] = []
@@ -59,7 +60,9 @@ class Campaign:
             self.failures.append(label)
             for problem in problems:
                 print(f"FAILED {label}: {problem}", flush=True)
-            self._keep_evidence(label, plan if is_saved else self._reduce(outcome))
+            if self._evidence:
+                reduced = plan if is_saved else self._reduce(outcome)
+                self._keep_evidence(self._evidence, label, reduced)
         return outcome
 
     def print_report(self) -> None:
@@ -81,14 +84,23 @@ class Campaign:
         self._kinds[kind] += 1
         if not self._shrinks or self._kinds[kind] > MAX_SHRUNK_PER_KIND:
             return outcome.played
-        shrunk = shrink(outcome.played, lambda plan: kind in self.simulator.run(plan).verdict.kinds)
+        spent = Counter[str]()
+
+        def still_fails(plan: Plan) -> bool:
+            if spent["calls"] > MAX_SHRINK_CALLS:
+                return False
+            attempt = self.simulator.run(plan)
+            spent.update(attempt.counts)
+            return kind in attempt.verdict.kinds
+
+        shrunk = shrink(outcome.played, still_fails)
         return self.simulator.run(shrunk).played
 
-    def _keep_evidence(self, label: str, plan: Plan) -> None:
+    def _keep_evidence(self, folder: Path, label: str, plan: Plan) -> None:
         outcome = self.simulator.run(plan, is_traced=True)
         comments = "\n".join([label, *map(str, outcome.verdict.violations)])
-        self._evidence.mkdir(parents=True, exist_ok=True)
-        path = self._evidence / f"{re.sub(r'[^a-z0-9]+', '-', label.lower()).strip('-')}.plan"
+        folder.mkdir(parents=True, exist_ok=True)
+        path = folder / f"{re.sub(r'[^a-z0-9]+', '-', label.lower()).strip('-')}.plan"
         path.write_text(f"{textwrap.indent(comments, '# ')}\n{plan}")
         trace_path = path.with_suffix(".trace")
         trace_path.write_text("".join(f"{line}\n" for line in outcome.trace))

@@ -6,7 +6,6 @@ import argparse
 import itertools
 import math
 import signal
-import sys
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
@@ -37,27 +36,32 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if missing := find_missing_requirements():
         parser.error(f"the simulator requires {', '.join(missing)}")
 
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    # An exception would arrive in whichever actor is running, and the product could swallow it.
+    interruptions: list[int] = []
+    for signum in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(signum, lambda number, _frame: interruptions.append(number))
+    max_seconds = options.seconds or math.inf
     with start_simulator() as simulator:
+        evidence = None if options.first_violation else options.evidence
         campaign = Campaign(
-            simulator, options.evidence, shrinks=not options.no_shrink, with_digest=options.digest
+            simulator, evidence, shrinks=not options.no_shrink, with_digest=options.digest
         )
-        runs = itertools.chain(saved.items(), _generate(simulator, options, is_default=is_default))
-        try:
-            for label, plan in runs:
-                if options.trace:
-                    print(plan)
-                    print_trace(simulator.run(plan, is_traced=True).trace)
-                campaign.run(label, plan, is_saved=label in saved)
+        searches = _generate(simulator, options, is_default=is_default)
+        for label, plan in itertools.chain(saved.items(), searches):
+            if options.trace:
+                print(plan)
+                print_trace(simulator.run(plan, is_traced=True).trace)
+            outcome = campaign.run(label, plan, is_saved=label in saved)
+            if options.first_violation:
+                has_failed_enough = bool(outcome.verdict.violations)
+            else:
                 has_failed_enough = len(campaign.failures) >= options.max_failures
-                if has_failed_enough or campaign.seconds > (options.seconds or math.inf):
-                    break
-        except KeyboardInterrupt:
-            print("Interrupted.", file=sys.stderr)
-            campaign.print_report()
-            return 130
+            if interruptions or has_failed_enough or campaign.seconds > max_seconds:
+                break
         campaign.print_report()
-    return 1 if campaign.failures else 0
+    if campaign.failures:
+        return 1
+    return 128 + interruptions[0] if interruptions else 0
 
 
 def _create_parser() -> argparse.ArgumentParser:
@@ -78,6 +82,7 @@ def _create_parser() -> argparse.ArgumentParser:
     add("--profile", choices=PROFILES, default="", help="only generate this kind of world")
     add("--max-failures", type=int, default=10, help="stop after this many (default: 10)")
     add("--no-shrink", action="store_true", help="only save a failure's plan and trace")
+    add("--first-violation", action="store_true", help="stop at it, and keep no evidence")
     add("--trace", action="store_true", help="print each run's plan and trace")
     add("--digest", action="store_true", help="print a hash of each run's trace")
     add(

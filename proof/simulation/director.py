@@ -19,8 +19,6 @@ from proof.simulation.tasks import handle_request
 from proof.simulation.workers import Worker
 from proof.simulation.world import ArmedTrap, World
 
-STARTUP_SECONDS = 1.4
-"""The time before the first step, in which the first worker's relay polls once."""
 STAGGER_SECONDS = 0.3
 """Workers start at different times, so that the first one becomes the relay."""
 RESTART_SECONDS = 0.5
@@ -49,7 +47,7 @@ class Director:
         world = self._world
         for index in range(world.setup.workers):
             self._start_worker(f"w{index}", index, index * STAGGER_SECONDS)
-        self._scheduler.sleep(STARTUP_SECONDS)
+        self._scheduler.sleep(world.setup.warmup)
         for world.step, step in enumerate(self._plan.steps):
             world.note(f"--- {format_step(step)}")
             self._play(step)

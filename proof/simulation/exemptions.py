@@ -1,7 +1,7 @@
 """The violations that the manual allows.
 
-Each exemption quotes its sentence, and only applies if the events fall into a window of time. Its
-tests have a history inside that window, and histories just outside it.
+Each exemption quotes its sentence, and only applies if the events fall into a window of time, which
+its docstring gives. Its tests have a history inside that window, and histories just outside it.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from proof.simulation.history import NEVER, Action, History, Loss, Message, Run
+from proof.simulation.history import NEVER, Action, Control, History, Loss, Message, Run
 from proof.simulation.violations import MAX_RESTORE_SECONDS, Violation, list_removals
 
 Condition = Callable[[History, Violation], bool]
@@ -23,6 +23,14 @@ class Exemption(NamedTuple):
     applies: Condition
 
 
+class _Return(NamedTuple):
+    """A run that an action should have prevented or postponed."""
+
+    message: Message
+    run: Run
+    action: Action
+
+
 EXEMPTIONS: list[Exemption] = []
 
 
@@ -34,41 +42,121 @@ def _exemption(name: str, page: str, sentence: str) -> Callable[[Condition], Con
     return register
 
 
+# Operators' actions ---------------------------------------------------------------------------
+
+
 @_exemption(
     "action undone by an older state",
     "how-to/durable.md",
     "If Redis returns to an older state, from a snapshot or a former primary, an operator's action"
-    " can be undone.",
+    " can be undone. A failover to a replica that lags does the same.",
 )
 def _is_action_undone(history: History, violation: Violation) -> bool:
-    """The action falls between the older state and the return to it, and the run follows."""
+    """The action falls between the older state and the return to it, and the claim follows."""
+    return any(
+        _may_lack(loss, action.began_at, action.last_call_at) and loss.at < run.claimed_at
+        for _message, run, action in _list_returns(history, violation)
+        for loss in history.losses
+    )
+
+
+@_exemption(
+    "action inside a transaction",
+    "how-to/durable.md",
+    "If Redis loses data in between, the relay can restore the messages as they were before the"
+    " action.",
+)
+def _is_lost_before_commit(history: History, violation: Violation) -> bool:
+    """The loss falls between the action and the end of its transaction."""
+    return any(
+        action.is_atomic and action.kind != "cancel" and _overlaps(loss, action)
+        for _message, _run, action in _list_returns(history, violation)
+        for loss in history.losses
+    )
+
+
+@_exemption(
+    "interrupted action",
+    "how-to/durable.md",
+    "If Redis fails or loses data during an action, the call raises `ServerUnavailable`, and so can"
+    " a purge during resharding. Repeat the action.",
+)
+def _is_interrupted(history: History, violation: Violation) -> bool:
+    """The action began, a loss followed, and the claim came before the action had succeeded."""
+    return any(
+        _overlaps(loss, action) and loss.at < run.claimed_at < action.returned_at
+        for _message, run, action in _list_returns(history, violation)
+        for loss in history.losses
+        if not action.is_refused
+    )
+
+
+@_exemption(
+    "removed message from a stalled process",
+    "reference/tasks.md",
+    "A process that is sending the task may stall after reading its outbox row. If the task is then"
+    " cancelled and Redis loses its data, that process can still send the task when it continues.",
+)
+def _is_sent_after_removal(history: History, violation: Violation) -> bool:
+    """The order is: the row is read, the action, the loss, the send, the claim."""
+    return any(
+        send.read_at < action.returned_at
+        and action.began_at < loss.ended_at
+        and loss.at < send.at < run.claimed_at
+        for message, run, action in _list_returns(history, violation)
+        if action.kind in ("cancel", "unschedule", "purge") and action.returned_at < NEVER
+        for send in message.sends
+        for loss in history.losses
+    )
+
+
+@_exemption(
+    "cancelled while running during a loss",
+    "reference/tasks.md",
+    "Just after such a loss, a running task counts as waiting, so `cancel()` can return `True` for"
+    " it. That task may still take effect, even after a later task of its group.",
+)
+def _was_running_during_loss(history: History, violation: Violation) -> bool:
+    """The loss falls between the claim and the end of the cancellation."""
+    return any(
+        action.kind == "cancel" and run.claimed_at < loss.ended_at and loss.at < action.returned_at
+        for message, run, action in _list_returns(history, violation)
+        for loss in history.losses
+        if not message.is_once and not action.is_refused
+    )
+
+
+@_exemption(
+    "skipped message",
+    "concepts/guarantees.md",
+    "A group that you let continue without a message gives up that message's place in the order.",
+)
+def _has_given_up_place(history: History, violation: Violation) -> bool:
+    """The later message was claimed after the skip began."""
+    returns = _list_returns(history, violation) if violation.kind == "overtaken" else []
+    return any(action.kind == "skip" for _message, _run, action in returns)
+
+
+# Controls -------------------------------------------------------------------------------------
+
+
+@_exemption(
+    "control undone by an older state",
+    "how-to/durable.md",
+    "Operator actions are saved in the database too, so that a loss doesn't undo them, unless Redis"
+    " returns to an older state",
+)
+def _is_control_undone(history: History, violation: Violation) -> bool:
+    """The older state precedes a resume. If it precedes a pause, that isn't back yet."""
     match violation:
-        case Violation("revived" | "early", message=Message() as message, run=Run() as run):
-            action = violation.action
-            if action is None or _is_final(message, action):
-                return False
+        case Violation("control lost", control=Control(is_pause=False) as resume):
             return any(
-                _undoes(loss, action) and loss.at < run.claimed_at for loss in history.losses
+                _may_lack(loss, resume.began_at, resume.returned_at) for loss in history.losses
             )
-        case Violation("overtaken", message=Message() as message, run=Run() as run):
-            removals = list_removals(history, message)
-            return any(
-                _undoes(loss, action) and action.began_at < run.claimed_at
-                for action in removals
-                if not _is_final(message, action)
-                for loss in history.losses
-            )
-        case Violation("control lost", control=control) if control and not control.is_pause:
-            return any(
-                _spans(loss, control.began_at, control.returned_at) for loss in history.losses
-            )
-        case Violation("unpaused", run=Run() as run, control=control) if control:
-            # The older state either precedes the pause, or the restore of the pause.
-            set_at = max(
-                [control.returned_at, *(at for at in control.restored_at if at < run.claimed_at)]
-            )
-            losses = _list_unrepaired_losses(history, violation)
-            return any(_spans(loss, control.began_at, set_at) for loss in losses)
+        case Violation("unpaused", run=Run() as run, control=Control() as pause):
+            set_at = max(pause.returned_at, _find_last_restore(pause, before=run.claimed_at))
+            losses = _list_unrepaired_losses(history, pause, run.claimed_at)
+            return any(_may_lack(loss, pause.began_at, set_at) for loss in losses)
     return False
 
 
@@ -81,47 +169,49 @@ def _is_action_undone(history: History, violation: Violation) -> bool:
 def _is_new_before_restore(history: History, violation: Violation) -> bool:
     """The message was sent, rather than restored, and claimed before the pause was back."""
     match violation:
-        case Violation("unpaused", message=Message() as message, run=Run() as run):
+        case Violation("unpaused", _, Message() as message, Run() as run, _, Control() as pause):
             return any(
                 loss.at < send.at < run.claimed_at and not send.is_restore
-                for loss in _list_unrepaired_losses(history, violation)
+                for loss in _list_unrepaired_losses(history, pause, run.claimed_at)
+                for send in message.sends
+            )
+    return False
+
+
+# Tasks without `once` -------------------------------------------------------------------------
+
+
+@_exemption(
+    "repeat of a recent message",
+    "how-to/durable.md",
+    "Those that finished within about twice `RELAY_INTERVAL`. This period is longer if the relay is"
+    " behind or can't reach the database.",
+)
+def _was_lost_before_deletion(history: History, violation: Violation) -> bool:
+    """The loss came before the row was deleted, and the message was then sent again."""
+    match violation:
+        case Violation("repeated", message=Message() as message, run=Run() as run):
+            return any(
+                loss.at < send.read_at < message.deleted_at and send.at < run.claimed_at
+                for loss in history.losses
                 for send in message.sends
             )
     return False
 
 
 @_exemption(
-    "skipped message",
-    "concepts/guarantees.md",
-    "A group that you let continue without a message gives up that message's place in the order.",
-)
-def _has_given_up_place(history: History, violation: Violation) -> bool:
-    """The later message was claimed after the skip began."""
-    match violation:
-        case Violation("overtaken", message=Message() as message, run=Run() as run):
-            skips = [action for action in list_removals(history, message) if action.kind == "skip"]
-            return any(action.began_at < run.claimed_at for action in skips)
-    return False
-
-
-@_exemption(
-    "interrupted action",
+    "repeat from a stalled process",
     "how-to/durable.md",
-    "If Redis fails or loses data during an action, the call raises `ServerUnavailable`, and so can"
-    " a purge during resharding. Repeat the action.",
+    "Those whose row a stalled process had read before the loss, and sends afterwards.",
 )
-def _is_interrupted(history: History, violation: Violation) -> bool:
-    """A removal let the later message run, and a loss undid it before it had succeeded."""
+def _is_stalled_repeat(history: History, violation: Violation) -> bool:
+    """The loss falls between reading the row and sending it."""
     match violation:
-        case Violation("overtaken", message=Message() as message, run=Run() as run):
-            ran_at = message.effects[0].claimed_at
+        case Violation("repeated", message=Message() as message, run=Run() as run):
             return any(
-                action.began_at < run.claimed_at
-                and action.began_at < loss.ended_at
-                and loss.at < ran_at < action.returned_at
-                and not action.is_refused
-                for action in list_removals(history, message)
+                send.read_at < loss.ended_at and loss.at < send.at < run.claimed_at
                 for loss in history.losses
+                for send in message.sends
             )
     return False
 
@@ -147,88 +237,14 @@ def _is_in_snapshot(history: History, violation: Violation) -> bool:
 
 
 @_exemption(
-    "repeat of a recent message",
-    "how-to/durable.md",
-    "Those that finished within about twice `RELAY_INTERVAL`. This period is longer if the relay is"
-    " behind or can't reach the database.",
-)
-def _was_resent_before_deletion(history: History, violation: Violation) -> bool:
-    """The message was sent again after a loss, while its row still existed."""
-    match violation:
-        case Violation("repeated", message=Message() as message):
-            return any(
-                loss.at < send.at < message.deleted_at
-                for loss in history.losses
-                for send in message.sends
-            )
-    return False
-
-
-@_exemption(
-    "repeat from a stalled process",
-    "how-to/durable.md",
-    "Those whose row a stalled process had read before the loss, and sends afterwards.",
-)
-def _is_stalled_repeat(history: History, violation: Violation) -> bool:
-    """The row was read while it existed, and sent between a loss and the run."""
-    match violation:
-        case Violation("repeated", message=Message() as message, run=Run() as run):
-            return _has_stalled_send(history, message, run, read_before=message.deleted_at)
-    return False
-
-
-@_exemption(
-    "removed message from a stalled process",
-    "reference/tasks.md",
-    "A process that is sending the task may stall after reading its outbox row.",
-)
-def _is_stalled_revival(history: History, violation: Violation) -> bool:
-    """The row was read before the action returned, and sent between a loss and the run."""
-    match violation:
-        case Violation("revived" | "early", message=Message() as message, run=Run() as run):
-            action = violation.action
-            if action is None or _is_final(message, action):
-                return False
-            return _has_stalled_send(history, message, run, read_before=action.returned_at)
-        case Violation("overtaken", message=Message() as message):
-            return any(
-                action.returned_at < NEVER
-                and not _is_final(message, action)
-                and _has_stalled_send(history, message, message.effects[0], action.returned_at)
-                for action in list_removals(history, message)
-            )
-    return False
-
-
-@_exemption(
-    "cancelled while running during a loss",
-    "reference/tasks.md",
-    "Just after such a loss, a running task counts as waiting, so `cancel()` can return `True` for"
-    " it. That task may still take effect, even after a later task of its group.",
-)
-def _was_running_during_loss(history: History, violation: Violation) -> bool:
-    """The loss falls between the run's claim and the end of the cancellation."""
-    message = violation.message
-    if violation.kind not in ("revived", "overtaken") or message is None or message.is_once:
-        return False
-    run = violation.run if violation.kind == "revived" else message.effects[0]
-    assert run is not None
-    return any(
-        action.kind == "cancel" and run.claimed_at < loss.ended_at and loss.at < action.returned_at
-        for action in list_removals(history, message)
-        for loss in history.losses
-    )
-
-
-@_exemption(
     "superseded call after a loss",
     "concepts/guarantees.md",
     "If Redis loses writes, a superseded message can still run.",
 )
 def _is_superseded_after_loss(history: History, violation: Violation) -> bool:
-    """The loss falls between the call's commit and its run."""
+    """The loss falls between the call's commit and its claim."""
     match violation:
-        case Violation("superseded", message=Message() as message, run=Run() as run):
+        case Violation("superseded", message=Message(task="merge") as message, run=Run() as run):
             return any(
                 message.committed_at < loss.ended_at and loss.at < run.claimed_at
                 for loss in history.losses
@@ -244,18 +260,42 @@ def _is_superseded_after_loss(history: History, violation: Violation) -> bool:
 )
 def _is_superseded_by_repeat(history: History, violation: Violation) -> bool:
     """An older call was sent after a loss, and claimed before a worker detected that loss."""
-    message = violation.message
-    if violation.kind != "lost" or message is None or message.task != "merge":
-        return False
-    older = [other for other in history.messages.values() if other.precedes(message)]
-    for loss in history.losses:
-        detected_at = min((at for at in history.loss_detected_at if at > loss.at), default=NEVER)
-        for other in older:
-            for send in other.sends:
-                is_repeat = send.read_at < message.committed_at and send.at > loss.at
-                if is_repeat and any(send.at < run.claimed_at < detected_at for run in other.runs):
-                    return True
+    match violation:
+        case Violation("lost", message=Message(task="merge") as message):
+            return any(
+                send.read_at < loss.ended_at
+                and loss.at < send.at < run.claimed_at < _find_detection(history, loss)
+                for older in history.messages.values()
+                if older.precedes(message)
+                for send in older.sends
+                for run in older.runs
+                for loss in history.losses
+            )
     return False
+
+
+# Helpers --------------------------------------------------------------------------------------
+
+
+def _list_returns(history: History, violation: Violation) -> list[_Return]:
+    """Return the actions that a violation has defied, except for a final cancellation.
+
+    A message is also out of order if it returns after its removal has let the next message run.
+    """
+    match violation:
+        case Violation(
+            "revived" | "early", _, Message() as message, Run() as run, Action() as action
+        ):
+            returns = [_Return(message, run, action)]
+        case Violation("overtaken", message=Message() as message, run=Run() as overtaking):
+            returns = [
+                _Return(message, message.effects[0], action)
+                for action in list_removals(history, message)
+                if action.began_at < overtaking.claimed_at
+            ]
+        case _:
+            return []
+    return [entry for entry in returns if not _is_final(message, entry.action)]
 
 
 def _is_final(message: Message, action: Action) -> bool:
@@ -263,39 +303,28 @@ def _is_final(message: Message, action: Action) -> bool:
     return message.is_once and action.kind == "cancel" and action.returned_at < NEVER
 
 
-def _spans(loss: Loss, began_at: float, ended_at: float) -> bool:
-    """Return whether an older state may lack what was written in a period."""
+def _may_lack(loss: Loss, began_at: float, ended_at: float) -> bool:
+    """Return whether a loss returns to an older state without something written in a period."""
     return loss.back_to is not None and loss.back_to < ended_at and began_at < loss.ended_at
 
 
-def _undoes(loss: Loss, action: Action) -> bool:
-    return _spans(loss, action.began_at, action.last_call_at)
+def _overlaps(loss: Loss, action: Action) -> bool:
+    return action.began_at < loss.ended_at and loss.at < action.returned_at
 
 
-def _has_stalled_send(history: History, message: Message, run: Run, read_before: float) -> bool:
-    return any(
-        send.read_at < read_before and loss.at < send.at < run.claimed_at
-        for send in message.sends
-        for loss in history.losses
-    )
+def _find_detection(history: History, loss: Loss) -> float:
+    return min((at for at in history.loss_detected_at if at > loss.ended_at), default=NEVER)
 
 
-def _list_unrepaired_losses(history: History, violation: Violation) -> list[Loss]:
-    """Return the losses after which a pause wasn't back yet when a message was claimed.
+def _find_last_restore(pause: Control, *, before: float) -> float:
+    return max((at for at in pause.restored_at if at < before), default=0.0)
 
-    If the relays have had enough undisturbed time to restore the pause, there are none.
-    """
-    assert violation.run is not None
-    assert violation.control is not None
-    claimed_at = violation.run.claimed_at
-    restored_at = max((at for at in violation.control.restored_at if at < claimed_at), default=0.0)
-    losses = [
-        loss
-        for loss in history.losses
-        if violation.control.began_at < loss.ended_at and loss.at < claimed_at
-    ]
-    if not any(restored_at < loss.ended_at for loss in losses):
+
+def _list_unrepaired_losses(history: History, pause: Control, at: float) -> list[Loss]:
+    """Return the losses since a pause, unless the pause is back, or has had the time to be."""
+    losses = [loss for loss in history.losses if pause.began_at < loss.ended_at and loss.at < at]
+    if all(loss.ended_at < _find_last_restore(pause, before=at) for loss in losses):
         return []
     ends = [loss.ended_at for loss in losses]
-    ends += [period.ended_at for period in history.disturbances if period.began_at < claimed_at]
-    return losses if claimed_at < max(ends) + MAX_RESTORE_SECONDS else []
+    ends += [period.ended_at for period in history.disturbances if period.began_at < at]
+    return losses if at < max(ends) + MAX_RESTORE_SECONDS else []

@@ -44,6 +44,8 @@ class Message:
     """The `run_after` of a delayed task."""
     committed_at: float = NEVER
     declined_at: float = NEVER
+    superseded_at: float = NEVER
+    """Only recorded for a task with `once`."""
     deleted_at: float = NEVER
     """When its row was first seen to be gone. Only recorded for a task without `once`."""
     runs: list[Run] = field(default_factory=list)
@@ -157,3 +159,8 @@ class History:
     """What remained in the database or in Redis, although the queue had time to drain."""
     errors: list[str] = field(default_factory=list)
     """The tracebacks of exceptions that no fault explains."""
+
+    @property
+    def calm_since(self) -> float:
+        """When the last fault ended."""
+        return max((period.ended_at for period in self.disturbances), default=0.0)

@@ -45,6 +45,14 @@ def record_fetch(world: World, process: Process, arguments: Sequence[str], reply
             message.declined_at = min(message.declined_at, now)
 
 
+def record_merges(world: World, reply: Any) -> None:
+    """Record the `once` calls that the `supersede` script has replaced."""
+    if isinstance(reply, list):
+        for _status, superseded_ids, *_ in (row for row in reply if len(row) > 1):
+            for message in world.find_messages(superseded_ids.decode()):
+                message.superseded_at = min(message.superseded_at, world.scheduler.now)
+
+
 def record_commit(world: World) -> None:
     """Record the controls that a commit has saved, and the rows that it has deleted."""
     now = world.scheduler.tick()

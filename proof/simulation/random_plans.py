@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
+from functools import partial
 from typing import NamedTuple, TypeVar, cast
 
 from proof.simulation import steps
 from proof.simulation.steps import ANY, WHOLE_QUEUE, Plan, Role, Setup, Step, TaskName
+from proof.simulation.violations import REMOVALS
 
 T = TypeVar("T")
 
@@ -163,6 +165,7 @@ class _Generator:
             shards=rng.choice([1, 2]) if self._is_sharded else 1,
             latency=rng.choice([0, 0.001, 0.001, 0.01, 0.04]),
             seed=seed,
+            warmup=rng.choice([0, 1.4, 1.4, 1.4]),
             page=rng.choice([0, 0, 2, 3]),
         )
         self._groups = ["a", "b", "c"][: 3 if self._is_sharded else rng.choice([1, 1, 2])]
@@ -273,13 +276,15 @@ class _Generator:
         )
 
     def _choose_action(self, action: steps.ActionName) -> Step:
-        process = self._pick([0, 1])
+        operate = partial(steps.Operate, action, process=self._pick([0, 1]))
+        if action in (*REMOVALS, "reschedule") and self._rng.random() < 0.2:
+            operate = partial(operate, transaction="commit")
         if action in ("cancel", "unschedule", "reschedule"):
             names = self._names if action == "cancel" else self._delayed
             if not names:
                 return self._choose_enqueue(is_delayed=action != "cancel")
             value = self._pick([1, 5, 12]) if action == "reschedule" else 0
-            return steps.Operate(action, self._pick(names + names[-1:]), value, process=process)
+            return operate(self._pick(names + names[-1:]), value)
         if action == "reshard":
             # A third count is only allowed after a deploy.
             other = (
@@ -289,10 +294,10 @@ class _Generator:
             )
             is_back = self._shard_count != self._setup.shards
             self._shard_count = self._setup.shards if is_back else other
-            return steps.Operate(action, value=self._shard_count, process=process)
+            return operate(value=self._shard_count)
         subjects = [*self._groups, WHOLE_QUEUE] if action in ("pause", "resume") else self._groups
         subject = "" if action in ("redrive", "drop") else self._pick(subjects)
-        return steps.Operate(action, subject, process=process)
+        return operate(subject)
 
     def _choose_loss(self) -> Step:
         kind = self._pick(self._losses)

@@ -16,7 +16,8 @@ from greenlet import GreenletExit, getcurrent, greenlet
 TICK_SECONDS = 1e-5
 MAX_TURN_SECONDS = 0.02
 """How long an actor whose calls take no time can keep another actor waiting."""
-MAX_TURNS = 100_000
+MAX_TURNS = 12_000
+"""Each call counts as a turn too. Ordinary runs take less than a third of this."""
 
 
 class Livelock(Exception):
@@ -76,6 +77,7 @@ class Scheduler:
         self._main = getcurrent()
         self._schedule: list[tuple[float, int, Actor]] = []
         self._turns = itertools.count()
+        self._turn_count = 0
         self._name_counts = Counter[str]()
         self._holds: dict[str, Callable[[Actor], bool]] = {}
         self._held: list[Actor] = []
@@ -99,13 +101,13 @@ class Scheduler:
     def run(self, last: Actor) -> None:
         """Run the actors until one of them has ended, and then unwind the others."""
         try:
-            for _ in range(MAX_TURNS):
-                if last.dead:
-                    return
+            while not last.dead:
+                self._turn_count += 1
+                if self._turn_count > MAX_TURNS:
+                    raise Livelock(f"the run hasn't ended after {MAX_TURNS} turns")
                 actor = self._take_next()
                 self._on_switch(actor)
                 actor.switch()
-            raise Livelock(f"the run hasn't ended after {MAX_TURNS} turns")
         finally:
             self.is_over = True
             for actor in list(self.actors):
@@ -134,6 +136,7 @@ class Scheduler:
             self.sleep(seconds)
         else:
             self.now += seconds
+            self._turn_count += 1
 
     def wait(
         self, waiters: list[Actor], is_ready: Callable[[], Any], seconds: float | None

@@ -43,6 +43,8 @@ class Setup:
     """The mean duration of a call. With 0, an actor normally continues until it has to wait."""
     seed: int = 0
     """Determines the latencies, the ids and the product's own random choices."""
+    warmup: float = 1.4
+    """The time before the first step. By default, the first worker's relay has polled once."""
     page: int = 0
     """Replaces the product's page sizes, so that a few messages fill several pages."""
     retention: float = 0.0

@@ -10,14 +10,14 @@ from proof.simulation.history import NEVER, Action, Control, History, Message, R
 
 Kind = Literal[
     "lost", "twice", "uncommitted", "declined", "overtaken", "superseded", "repeated", "revived",
-    "early", "unpaused", "control lost", "control late", "stuck", "error",
+    "early", "unpaused", "control lost", "late", "stuck", "error",
 ]  # fmt: skip
 
 REMOVALS = ("cancel", "unschedule", "purge", "drop", "skip")
 DUE_TOLERANCE_SECONDS = 0.002
 """Due times are rounded to milliseconds."""
 MAX_RESTORE_SECONDS = 15.0
-"""How long relays may take to restore the controls once nothing disturbs them."""
+"""How long relays may take to restore messages and controls once nothing disturbs them."""
 
 
 @dataclass(frozen=True)
@@ -44,6 +44,7 @@ def find_violations(history: History) -> Iterator[Violation]:
         yield from _check_order(history, message)
         yield from _check_removals(history, message)
         yield from _check_due_time(history, message)
+        yield from _check_restore_time(history, message)
     for control in history.controls:
         yield from _check_claims(history, control)
         yield from _check_final_state(history, control)
@@ -79,6 +80,8 @@ def _check_effects(message: Message) -> Iterator[Violation]:
         yield Violation("twice", f"{name} took effect {len(effects)} times")
     if message.is_once and effects and message.declined_at < NEVER:
         yield Violation("declined", f"{name} was declined, and also took effect")
+    if message.is_once and effects and message.superseded_at < NEVER:
+        yield Violation("superseded", f"{name} was superseded, and also took effect")
     for run in effects:
         if run.claimed_at > message.deleted_at:
             text = f"{name} ran again after its row had been deleted"
@@ -96,7 +99,8 @@ def _check_delivery(history: History, message: Message) -> Iterator[Violation]:
     candidates = [
         other
         for other in history.messages.values()
-        if other.group == message.group and not other.precedes(message)
+        if (other.group, other.task) == (message.group, message.task)
+        and not other.precedes(message)
     ]
     runs = [run for other in candidates for run in other.effects]
     if not any(run.started_at > message.committed_at for run in runs):
@@ -160,6 +164,13 @@ def _check_due_time(history: History, message: Message) -> Iterator[Violation]:
             yield Violation("early", text, message, run, latest)
 
 
+def _check_restore_time(history: History, message: Message) -> Iterator[Violation]:
+    restored_at = max((send.at for send in message.sends if send.is_restore), default=0.0)
+    if restored_at > history.calm_since + MAX_RESTORE_SECONDS:
+        text = f"{message.name} was only restored after {restored_at - history.calm_since:.0f} s"
+        yield Violation("late", text)
+
+
 def _check_claims(history: History, control: Control) -> Iterator[Violation]:
     if not control.is_pause:
         return
@@ -177,9 +188,9 @@ def _check_final_state(history: History, control: Control) -> Iterator[Violation
     if not control.is_final:
         return
     name = f"the saved {'pause' if control.is_pause else 'resume'} of {control.subject}"
-    calm_since = max((period.ended_at for period in history.disturbances), default=0.0)
+    calm_since = history.calm_since
     if control.settled_at == NEVER:
         yield Violation("control lost", f"{name} was undone", control=control)
     elif control.settled_at > calm_since + MAX_RESTORE_SECONDS:
         text = f"{name} was only restored after {control.settled_at - calm_since:.0f} s"
-        yield Violation("control late", text, control=control)
+        yield Violation("late", text, control=control)

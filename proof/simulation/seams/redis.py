@@ -74,6 +74,8 @@ def _execute(_node: Node, command: tuple[Any, ...], _confirmation: object = None
         observers.record_sends(world, script, arguments, read_at)
         if script == "fetch":
             observers.record_fetch(world, actor.process, arguments, reply)
+        elif script == "supersede":
+            observers.record_merges(world, reply)
         is_empty_poll = script == "fetch" and not messages and reply == [[], [], -1]
         if script not in SILENT_SCRIPTS and not is_empty_poll:
             primary.may_have_wakeup = True

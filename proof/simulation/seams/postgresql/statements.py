@@ -10,7 +10,8 @@ from proof.simulation.database import TABLES
 
 _SETTING = re.compile(r"SET LOCAL [^;]*; ")
 _LOCK_TIMEOUT = re.compile(r"(lock_timeout(?:', | = )')(\d+)(?=ms')")
-_WRITE = re.compile(r'(INSERT) INTO "?(\w+)|(DELETE) FROM "?(\w+)|(UPDATE) "?(\w+)"? SET')
+_WRITE = re.compile(r'(INSERT) INTO "?(\w+)|(DELETE) +FROM "?(\w+)|(UPDATE) "?(\w+)"? SET')
+_LOCKING = re.compile(r"\b(INSERT|UPDATE|DELETE|FOR SHARE)\b")
 _TABLE = re.compile("|".join(TABLES.values()))
 _SHORT_NAMES = {table: name for name, table in TABLES.items()}
 
@@ -42,7 +43,7 @@ def classify(query: str) -> Statement:
     else:
         verb = _SETTING.sub("", query).split()[0].strip("(").replace("WITH", "SELECT")
         site = " ".join([verb, *tables[:1]])
-    may_lock = bool(writes) or " FOR " in query
+    may_lock = bool(_LOCKING.search(query))
     lock_timeout_ms = _LOCK_TIMEOUT.search(query)
     return Statement(
         _LOCK_TIMEOUT.sub(r"\g<1>1", query),

@@ -1,0 +1,179 @@
+"""Tests that each exemption of the simulator's checker quotes the manual, and has tight bounds."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import pytest
+
+from proof.simulation.checker import check
+from proof.simulation.exemptions import EXEMPTIONS, Exemption
+from proof.simulation.history import NEVER, Disturbance, History, Loss, Run, Send
+from tests.markdown import ROOT
+from tests.proof.simulation.histories import action, history, message, pause
+
+
+class Case(NamedTuple):
+    build: Callable[..., History]
+    """With its defaults, returns a history to which the exemption applies."""
+    outside: list[dict[str, Any]]
+    """The arguments that take that history just outside the exemption."""
+
+
+CASES: dict[str, Case] = {}
+
+
+def case(name: str, *outside: dict[str, Any]) -> Callable[[Callable[..., History]], None]:
+    def register(build: Callable[..., History]) -> None:
+        CASES[name] = Case(build, list(outside))
+
+    return register
+
+
+@case(
+    "action undone by an older state",
+    {"back_to": 11.1},
+    {"back_to": None},
+    {"lost_at": 9.9},
+    {"lost_at": 20.1},
+    {"kind": "cancel"},
+)
+def _undone_action(back_to=9, lost_at=15, kind="purge"):
+    return history(message("m0", 1, 20), action(kind, 10), Loss(lost_at, back_to))
+
+
+@case("action inside a transaction", {"lost_at": 9.9}, {"lost_at": 11.1}, {"is_atomic": False})
+def _atomic_action(*, lost_at=10.5, is_atomic=True):
+    return history(message("m0", 1, 20), action("purge", 10, is_atomic=is_atomic), Loss(lost_at))
+
+
+@case("interrupted action", {"lost_at": 9.9}, {"lost_at": 20.1}, {"until": 19.9}, {"later_at": 9.8})
+def _interrupted_action(lost_at=15, until=NEVER, later_at=12):
+    messages = message("m0", 1, 20), message("m1", 2, later_at)
+    return history(*messages, action("purge", 10, until=until), Loss(lost_at))
+
+
+@case(
+    "removed message from a stalled process",
+    {"read_at": 11.1},
+    {"lost_at": 9.9},
+    {"sent_at": 14.9},
+    {"sent_at": 20.1},
+    {"task": "once"},
+)
+def _stalled_revival(read_at=9, lost_at=15, sent_at=16, task="plain"):
+    revived = message("m0", 1, 20, task=task, sends=[Send(read_at, sent_at)])
+    return history(revived, action("cancel", 10), Loss(lost_at))
+
+
+@case(
+    "cancelled while running during a loss", {"lost_at": 4.9}, {"lost_at": 11.1}, {"task": "once"}
+)
+def _running_during_loss(lost_at=8, task="plain"):
+    running = message("m0", 1, Run(5, 5, 20), task=task)
+    return history(running, action("cancel", 10), Loss(lost_at))
+
+
+@case("skipped message", {"later_at": 9.9}, {"redriven_at": 20.1})
+def _skipped(later_at=12, redriven_at=15):
+    messages = message("m0", 1, 20), message("m1", 2, later_at)
+    return history(*messages, action("skip", 10), action("redrive", redriven_at))
+
+
+@case(
+    "control undone by an older state",
+    {"back_to": 10.2},
+    {"back_to": None},
+    {"claimed_at": 14.9},
+    {"claimed_at": 30.1},
+    {"restored_at": [15.9]},
+    {"resume_at": 8.8},
+    {"resume_at": 15.1},
+)
+def _undone_control(back_to=9, claimed_at=16, restored_at=(), resume_at=12):
+    paused = pause(10, restored_at=list(restored_at))
+    resumed = pause(resume_at, is_pause=False, is_final=True)
+    return history(message("m0", 1, claimed_at), paused, resumed, Loss(15, back_to))
+
+
+@case(
+    "new message before the controls are back",
+    {"sent_at": 14.9},
+    {"is_restore": True},
+    {"restored_at": [39.9]},
+    {"stalled_until": 24.9},
+    {"stalled_from": 40.1, "stalled_until": 900},
+)
+def _new_message(
+    *, sent_at=16, is_restore=False, restored_at=(), stalled_from=15, stalled_until=30
+):
+    new = message("m0", 14, 40, sends=[Send(14, sent_at, is_restore)])
+    paused = pause(10, restored_at=list(restored_at))
+    return history(new, paused, Loss(15), Disturbance(stalled_from, stalled_until))
+
+
+@case("repeat of a recent message", {"read_at": 10.1}, {"lost_at": 9.6}, {"sent_at": 20.1})
+def _recent_repeat(lost_at=8, read_at=9, sent_at=9.5):
+    sends = [Send(read_at, max(read_at, sent_at))]
+    return history(message("m0", 1, 5, 20, task="plain", deleted_at=10, sends=sends), Loss(lost_at))
+
+
+@case("repeat from a stalled process", {"read_at": 15.1}, {"sent_at": 14.9}, {"sent_at": 20.1})
+def _stalled_repeat(read_at=4, sent_at=16):
+    sends = [Send(read_at, sent_at)]
+    return history(message("m0", 1, 5, 20, task="plain", deleted_at=10, sends=sends), Loss(15))
+
+
+@case(
+    "repeat from a snapshot",
+    {"back_to": 1},
+    {"back_to": 10.1},
+    {"back_to": None},
+    {"lost_at": 20.1},
+)
+def _snapshot_repeat(back_to=4, lost_at=15):
+    return history(message("m0", 1, 5, 20, task="plain", deleted_at=10), Loss(lost_at, back_to))
+
+
+@case("superseded call after a loss", {"lost_at": 0.9}, {"lost_at": 20.1}, {"task": "merge_once"})
+def _superseded(lost_at=15, task="merge"):
+    return history(message("m0", 1, 20, task=task), message("m1", 2, 5, task=task), Loss(lost_at))
+
+
+@case(
+    "old call supersedes before the loss is detected",
+    {"detected_at": 16.9},
+    {"sent_at": 14.9},
+    {"read_at": 15.1},
+    {"task": "merge_once"},
+)
+def _superseded_by_repeat(detected_at=18, read_at=1, sent_at=16.5, task="merge"):
+    older = message("m0", 1, 17, task=task, sends=[Send(read_at, sent_at)])
+    return history(older, message("m1", 16, task=task), Loss(15), loss_detected_at=[detected_at])
+
+
+@pytest.mark.parametrize("exemption", EXEMPTIONS, ids=lambda exemption: exemption.name)
+def test_sentence_is_in_the_manual(exemption: Exemption) -> None:
+    page = (ROOT / "docs" / exemption.page).read_text()
+    without_links = re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", page)
+
+    assert exemption.sentence in " ".join(without_links.split())
+
+
+@pytest.mark.parametrize("name", [exemption.name for exemption in EXEMPTIONS])
+def test_exemption_applies_inside_its_bounds(name: str) -> None:
+    assert check(CASES[name].build()) == ([], {name})
+
+
+@pytest.mark.parametrize(
+    ("name", "arguments"),
+    [
+        pytest.param(name, arguments, id=f"{name}: {arguments}")
+        for name, (_build, outside) in CASES.items()
+        for arguments in outside
+    ],
+)
+def test_history_just_outside_the_bounds_is_a_violation(name: str, arguments: dict) -> None:
+    assert check(CASES[name].build(**arguments)).violations

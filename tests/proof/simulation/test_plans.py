@@ -1,0 +1,80 @@
+"""Tests for the simulator's plans: their format, their generator and their shrinking."""
+
+from __future__ import annotations
+
+from typing import get_args
+
+import pytest
+
+from proof.simulation import steps
+from proof.simulation.mutants import read_reverts
+from proof.simulation.random_plans import generate_plan
+from proof.simulation.saved_plans import list_saved_plans, read_plan
+from proof.simulation.shrinking import shrink
+from proof.simulation.steps import InvalidPlan, Plan, parse_plan
+
+SEEDS = range(300)
+
+
+def test_plan_survives_its_text_format() -> None:
+    for seed in SEEDS[:30]:
+        plan = generate_plan(seed)
+        assert parse_plan(str(plan)) == plan
+
+
+@pytest.mark.parametrize(
+    ("line", "error"),
+    [
+        ("flsuh", "line 2: unknown step 'flsuh'"),
+        ("wait minutes=1", "line 2: wait has no field 'minutes'"),
+        ("wait seconds=soon", "line 2: .*'soon'"),
+        ("trap effect=melt", "line 2: effect must be one of .*, got 'melt'"),
+        ('trap site="SELECT kept', "line 2: No closing quotation"),
+    ],
+)
+def test_invalid_line_is_named(line: str, error: str) -> None:
+    with pytest.raises(InvalidPlan, match=error):
+        parse_plan(f"flush  # A comment.\n{line}")
+
+
+def test_seeds_generate_every_step_action_effect_and_task() -> None:
+    generated = [step for seed in SEEDS for step in generate_plan(seed).steps]
+
+    assert {type(step) for step in generated} == set(get_args(steps.Step))
+    for field, choices in [
+        ("action", steps.ActionName),
+        ("effect", steps.Effect),
+        ("task", steps.TaskName),
+        ("behaviour", steps.Behaviour),
+    ]:
+        values = {getattr(step, field) for step in generated if hasattr(step, field)}
+        assert values == set(get_args(choices))
+
+
+def test_shrinking_keeps_only_what_the_failure_needs() -> None:
+    plan = parse_plan(
+        """
+        setup workers=2 latency=0.01 seed=7
+        trap name=t0 site=restore effect=freeze
+        enqueue messages=m0,m1 groups=a,b behaviour=declines transaction=commit
+        reach name=t0
+        kill
+        rollback count=8
+        release name=t0
+        """
+    )
+
+    def fails(candidate: Plan) -> bool:
+        has_decline = any(getattr(step, "behaviour", "") == "declines" for step in candidate.steps)
+        return has_decline and any(
+            isinstance(s, steps.Flush | steps.Rollback) for s in candidate.steps
+        )
+
+    assert shrink(plan, fails) == parse_plan("enqueue behaviour=declines\nflush")
+
+
+def test_every_saved_plan_is_valid_and_has_a_revert() -> None:
+    paths = list_saved_plans()
+
+    assert all(read_plan(path).steps for path in paths)
+    assert {path.stem for path in paths} == read_reverts().keys()

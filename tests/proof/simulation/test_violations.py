@@ -1,0 +1,84 @@
+"""Tests that the simulator's checker reports each kind of violation, and nothing else."""
+
+from __future__ import annotations
+
+from typing import get_args
+
+import pytest
+
+from proof.simulation.checker import check
+from proof.simulation.history import NEVER, History, Run, Send
+from proof.simulation.violations import Kind
+from tests.proof.simulation.histories import action, history, message, pause
+
+INVALID = {
+    "no effect": ("lost", history(message("m0", 1))),
+    "no commit": ("lost", history(message("m0", 1, Run(2, 2)))),
+    "committed after a purge": ("lost", history(action("purge", 1), message("m0", 3))),
+    "skipped and never redriven": ("lost", history(message("m0", 1), action("skip", 2))),
+    "refused removal": (
+        "lost",
+        history(message("m0", 1), action("drop", 2, until=NEVER, is_refused=True)),
+    ),
+    "only an older call ran": (
+        "lost",
+        history(message("m0", 1, 3, task="merge"), message("m1", 2, task="merge")),
+    ),
+    "two effects": ("twice", history(message("m0", 1, 2, 3))),
+    "rolled back": ("uncommitted", history(message("m0", 1, 2, committed_at=NEVER))),
+    "declined": ("declined", history(message("m0", 1, 3, declined_at=2))),
+    "wrong order": ("overtaken", history(message("m0", 1, 4), message("m1", 2, 3))),
+    "superseded once call": (
+        "superseded",
+        history(message("m0", 1, 2, task="merge_once", superseded_at=3)),
+    ),
+    "superseded call": (
+        "superseded",
+        history(message("m0", 1, 4, task="merge"), message("m1", 2, 3, task="merge")),
+    ),
+    "deleted row": ("repeated", history(message("m0", 1, 2, 5, task="plain", deleted_at=4))),
+    "cancelled": ("revived", history(message("m0", 1, 2), action("cancel", 3))),
+    "purged": ("revived", history(message("m0", 1, 5), action("purge", 3))),
+    "skipped": ("revived", history(message("m0", 1, 5), action("skip", 3), repaired_at=6)),
+    "delayed": ("early", history(message("m0", 1, 4, due_at=5))),
+    "rescheduled": (
+        "early",
+        history(message("m0", 1, 6, due_at=5), action("reschedule", 2, due_at=9)),
+    ),
+    "paused": ("unpaused", history(message("m0", 1, 5), pause(2))),
+    "pause is gone": ("control lost", history(pause(2, is_final=True))),
+    "pause is back late": ("late", history(pause(2, is_final=True, settled_at=16))),
+    "restored late": ("late", history(message("m0", 1, 17, sends=[Send(15, 16, is_restore=True)]))),
+    "row left": ("stuck", history(leftovers=["the row of m0"])),
+    "bug": ("error", history(errors=["KeyError"])),
+}
+VALID = {
+    "in order": history(message("m0", 1, 3), message("m1", 2, 4)),
+    "concurrent transactions": history(message("m0", 1, 5, committed_at=3), message("m1", 2, 4)),
+    "delayed": history(message("m0", 1, 5, due_at=5), message("m1", 2, 3)),
+    "brought forward": history(message("m0", 1, 4, due_at=9), action("reschedule", 2, due_at=4)),
+    "declined": history(message("m0", 1, Run(2, 2), declined_at=3)),
+    "merged": history(message("m0", 1, task="merge"), message("m1", 2, 3, task="merge")),
+    "redelivered": history(message("m0", 1, 2, 3, task="plain", deleted_at=4)),
+    "cancelled": history(message("m0", 1), action("cancel", 2)),
+    "claimed before a purge": history(message("m0", 1, Run(2, 2, 6)), action("purge", 3)),
+    "redriven": history(message("m0", 1, 7), action("skip", 3), action("redrive", 5)),
+    "pause isn't saved yet": history(message("m0", 1, 2.5), pause(2)),
+    "resumed": history(message("m0", 1, 6), pause(2, replaced_at=5)),
+}
+
+
+@pytest.mark.parametrize("case", INVALID)
+def test_only_the_expected_violation_is_reported(case: str) -> None:
+    kind, invalid = INVALID[case]
+
+    assert check(invalid).kinds == {kind}
+
+
+def test_every_kind_has_a_case() -> None:
+    assert {kind for kind, _history in INVALID.values()} == set(get_args(Kind))
+
+
+@pytest.mark.parametrize("valid", VALID.values(), ids=VALID)
+def test_valid_history_needs_no_exemption(valid: History) -> None:
+    assert check(valid) == ([], set())
