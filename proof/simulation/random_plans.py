@@ -159,14 +159,17 @@ class _Generator:
             if weight >= 2 or rng.random() < 0.6
         }
         self._is_sharded = profile == "shards"
+        latency = rng.choice([0, 0.001, 0.001, 0.01, 0.04])
+        # Retiring a shard deletes hundreds of names, which takes too long in tiny pages.
+        page = 0 if self._is_sharded else rng.choice([0, 0, 2, 3])
         self._setup = Setup(
             workers=2 if profile == "controls" else rng.choice([1, 2, 2]),
             concurrency=rng.choice([1, 1, 2]),
             shards=rng.choice([1, 2]) if self._is_sharded else 1,
-            latency=rng.choice([0, 0.001, 0.001, 0.01, 0.04]),
+            latency=latency,
             seed=seed,
             warmup=rng.choice([0, 1.4, 1.4, 1.4]),
-            page=rng.choice([0, 0, 2, 3]),
+            page=page,
         )
         self._groups = ["a", "b", "c"][: 3 if self._is_sharded else rng.choice([1, 1, 2])]
         self._task = cast("TaskName", rng.choice(self._profile.tasks.split()))

@@ -191,6 +191,21 @@ def test_resharding_rebuilds_a_lost_list_of_groups_to_move(
     assert payloads(MIGRATING) == [1, 2]
 
 
+@pytest.mark.parametrize("to", [1, 3])
+def test_resharding_finds_the_layout_that_the_first_shard_has_lost(
+    configure: Configure, default_client: redis.Redis, to: int
+) -> None:
+    configure(2)
+    publish("t", 1, group=MIGRATING)
+    default_client.delete(*default_client.keys(f"{FIRST}:*"))
+
+    result = run_cli("reshard", "--to", to, "--yes")
+
+    assert result.code == 0, result.stderr
+    configure(to)
+    assert payloads(MIGRATING) == [1]
+
+
 def test_resharding_restarts_its_scan_if_the_server_has_changed(
     default_client: redis.Redis,
 ) -> None:

@@ -74,6 +74,7 @@ class Resharding:
         # Resharding must work regardless of this process's SHARDS setting.
         self._shards = copy.copy(shards)
         self._shards.setting = to
+        self._configured_count = shards.setting
         self._target = to
         self._report = report
         self._layout = Layout(1)
@@ -163,18 +164,19 @@ class Resharding:
     def _read_shards(self) -> Flow[list[MigrationStatus]]:
         """Read the status of each shard, and adopt the newest layout among them.
 
-        The layout on shard 0 may be out of date after a failover.
+        The layout on shard 0 may be out of date after a failover, or missing after a loss. Starting
+        from that would give two layouts the same version, and neither could replace the other.
         """
         statuses: list[MigrationStatus] = []
         shard = 0
-        # Adopting a layout may reveal more shards.
-        while shard < max(self._layout.shards, self._layout.former, self._target):
+        # Without a layout, the queue has used no other shards than those of the SHARDS setting.
+        shard_count = self._configured_count
+        while shard < shard_count:
             status = yield calls.sharding.move_status(self._shards.prefix(shard))
             statuses.append(status)
             if status.layout.version > self._layout.version:
                 self._layout = status.layout
-            if not self._layout.version:
-                break  # The queue has never used another shard.
+                shard_count = max(self._layout.shards, self._layout.former, self._target)
             shard += 1
         return statuses
 
