@@ -96,9 +96,9 @@ def check_discovery(**_kwargs: Any) -> Messages:
     """Check for modules that may declare handlers but cannot be imported (W014)."""
     return [
         checks.Warning(
-            f"{failure.module} cannot be imported, so any handlers and schedules that it declares"
-            f" will not run: {failure.error}",
-            hint="Fix the error, or move the handlers to the app's handlers.py.",
+            f"{failure.module} cannot be imported, so any tasks, handlers and schedules that it"
+            f" declares will not run: {failure.error}",
+            hint="Fix the error.",
             id=f"{TAG}.W014",
         )
         for failure in registry.discover()

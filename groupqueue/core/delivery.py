@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from typing import TYPE_CHECKING, Any, Generic, final
 
 from groupqueue.common.compat import accept_old_names
@@ -55,6 +55,7 @@ class Delivery(Generic[P_co]):
         "_is_lost",
         "_lease",
         "_leased",
+        "_log_context",
         "_message",
         "_own_lease",
         "_queue",
@@ -87,6 +88,8 @@ class Delivery(Generic[P_co]):
         """What sends a task's progress, once it has reported any. For internal use."""
         self.get_call: Callable[[], Any] | None = None
         """A weak reference to the worker's call, which has the clock. For internal use."""
+        self._log_context: Context | None = None
+        """The call's context variables, for the records that other threads log about it."""
 
     @property
     def message(self) -> Message:
@@ -213,7 +216,7 @@ class Delivery(Generic[P_co]):
         self._is_lost = True
 
     def __getstate__(self) -> tuple[None, dict[str, Any]]:
-        unpicklable = {"get_call": None, "reporter": None}
+        unpicklable = {"get_call": None, "reporter": None, "_log_context": None}
         slots = {name: getattr(self, name) for name in self.__slots__}
         return None, slots | unpicklable  # None stands for the missing __dict__.
 

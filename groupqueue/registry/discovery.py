@@ -119,7 +119,7 @@ def _import(name: str, load: Callable[[str], None]) -> ImportFailure | None:
             level = logging.DEBUG
         log.log(
             level,
-            "Could not import %s; any handlers that it declares will not run",
+            "Could not import %s; any tasks and handlers that it declares will not run",
             name,
             exc_info=True,
             extra={"action": "discovery_failed"},

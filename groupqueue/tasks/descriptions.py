@@ -43,5 +43,6 @@ def _describe_rule(rule: Rule) -> str:
     if isinstance(rule, FixedName):
         return rule.name
     if callable(rule):
-        return f"{getattr(rule, '__name__', type(rule).__name__)}(…)"
+        name = getattr(rule, "__name__", "")  # A lambda or a partial has no name to look up.
+        return f"{name}(…)" if name.isidentifier() else "(set by a function)"
     return rule

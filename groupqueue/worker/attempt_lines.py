@@ -6,18 +6,25 @@ without them. Without DEBUG, nothing here is connected.
 
 from __future__ import annotations
 
+import threading
 import time
+import weakref
 from collections.abc import Sequence
-from typing import Any
+from functools import partial
+from typing import Any, NamedTuple
 
 from groupqueue import signals
 from groupqueue.common.command_lines import format_command_line
-from groupqueue.common.manage_command import quote_argument
+from groupqueue.common.manage_command import get_program, get_project_options, quote_argument
 from groupqueue.common.time_formats import format_duration
+from groupqueue.core.database_errors import ErrorKind, classify
 from groupqueue.core.delivery import Delivery
-from groupqueue.core.text_formatting import format_error, truncate
-from groupqueue.core.tracebacks import trim_traceback
-from groupqueue.exceptions import HandlerTimeout, Reject, Retry, TaskCancelled
+from groupqueue.core.exception_chains import get_cause, get_message, walk
+from groupqueue.core.text_formatting import format_error, printable, truncate
+from groupqueue.core.tracebacks import trim_import_traceback, trim_traceback
+from groupqueue.core.transient_errors import is_outage
+from groupqueue.exceptions import HandlerTimeout, Reject, Retry, TaskCancelled, UnknownTask
+from groupqueue.handlers import Handler
 from groupqueue.worker import console, log_escaping, log_thread
 from groupqueue.worker.attempt_table import NO_VALUE, AttemptTable, create_table
 from groupqueue.worker.call import (
@@ -27,18 +34,37 @@ from groupqueue.worker.call import (
     call_abandoned,
     call_ended,
 )
+from groupqueue.worker.execution.project_frames import (
+    find_project_frame,
+    get_file_test,
+    has_project_frame,
+)
 from groupqueue.worker.logs import describe_halt
 from groupqueue.worker.options import WorkerOptions
 
 MAX_ERROR_LENGTH = 200
+LONG_CALL_SECONDS = 3.0
 _TIME_LIMITS = {"max_block": "max_block", "retry_for": "retry_for", "outage": "TRANSIENT_RETRY_FOR"}
 """The option behind each reason for which a message is exhausted with attempts left."""
 
 
-def install(options: WorkerOptions) -> None:
+class _Failure(NamedTuple):
+    """What to show of an error."""
+
+    summary: str = ""
+    """Ends the attempt's line."""
+    traceback: str = ""
+    notes: Sequence[str] = ()
+
+
+def install(options: WorkerOptions) -> AttemptLines | None:
     """Print the lines if this process has the development console. Call this after discovery."""
-    if table := create_table(options):
-        AttemptLines(table, options).connect()
+    table = create_table(options)
+    if table is None:
+        return None
+    lines = AttemptLines(table, options)
+    lines.connect()
+    return lines
 
 
 class AttemptLines:
@@ -48,44 +74,85 @@ class AttemptLines:
         self._table = table
         self._is_quiet = not options.verbosity
         self._reloads = options.reload
+        self._shown_calls: weakref.WeakSet[HandlerCall] = weakref.WeakSet()
+        """The calls that have a line."""
+        self._lock = threading.Lock()
+        """Keeps the line of a long call from following that of its outcome."""
+        self._waiting: set[tuple[str, str]] = set()
+        """The name and the error of each task that has been reported as waiting for other code."""
 
     def connect(self) -> None:
-        """Start printing, in place of the Tasks framework's own lines."""
+        """Start printing."""
         call_ended.connect(self._on_call_ended, weak=False)
         call_abandoned.connect(self._on_call_abandoned, weak=False)
         signals.message_expired.connect(self._on_expired, weak=False)
         signals.group_halted.connect(self._on_halted, weak=False)
         signals.message_dead.connect(self._on_dead, weak=False)
-        console.hide_task_records()
+
+    def print_long_calls(self, running: Sequence[HandlerCall]) -> None:
+        """Print one line for each call that has run for a while, to show that the worker lives."""
+        if self._is_quiet:
+            return
+        started_before = time.monotonic() - LONG_CALL_SECONDS
+        for call in running:
+            if 0 < call.started_at < started_before and call not in self._shown_calls:
+                log_thread.call(partial(self._print_running, call))
 
     # Attempts -------------------------------------------------------------------------------
 
+    def _print_running(self, call: HandlerCall) -> None:
+        with self._lock:
+            if call not in self._shown_calls:
+                self._shown_calls.add(call)
+                self._print_attempt(call.deliveries, "running", time.monotonic() - call.started_at)
+
     def _on_call_ended(self, call: HandlerCall, result: CallResult, **_: object) -> None:
+        with self._lock:
+            self._shown_calls.add(call)
         if result.finished:
             self._print_attempt(result.finished, "succeeded", result.seconds)
         unfinished = call.get_unfinished(result.finished)
         blamed = unfinished[:1]
         outcome, seconds, error = result.outcome, result.seconds, result.error
-        delay = _format_delay(result.retry_seconds or 0)
         match outcome:
             case AttemptOutcome.FAILED:
-                self._print_attempt(blamed, outcome, seconds, _describe_retry(result), error)
+                failure = _describe_error(error, call.handler, blamed[0].name)
+                self._print_attempt(blamed, outcome, seconds, _describe_retry(result), failure)
             case AttemptOutcome.TIMED_OUT:  # Its log record has the error.
                 suspects = blamed if result.attempt else unfinished
                 self._print_attempt(suspects, outcome, seconds, _describe_retry(result))
             case AttemptOutcome.SNOOZED:
-                self._print_attempt(blamed, outcome, seconds, f"runs again {delay}")
+                detail = f"runs again {_format_delay(result.retry_seconds or 0)}"
+                self._print_attempt(blamed, outcome, seconds, detail)
             case AttemptOutcome.DECLINED:
                 self._print_attempt(blamed, outcome, seconds, type(error).__name__)
             case AttemptOutcome.CANCELLED:
-                failure = None if isinstance(error, TaskCancelled) else error
-                self._print_attempt(blamed, outcome, seconds, error=failure)
+                error = None if isinstance(error, TaskCancelled) else error
+                failure = _describe_error(error, call.handler, blamed[0].name)
+                self._print_attempt(blamed, outcome, seconds, failure=failure)
             case AttemptOutcome.SPLIT:
+                failure = _describe_error(error, call.handler, blamed[0].name)
                 detail = "retrying in smaller batches"
-                self._print_attempt(unfinished, "failed", seconds, detail, error)
+                self._print_attempt(unfinished, "failed", seconds, detail, failure)
             case AttemptOutcome.PASSED_ON:
-                detail = f"another worker may run it {delay}"
-                self._print_attempt(blamed, "failed", seconds, detail, error)
+                self._print_waiting(call, result)
+
+    def _print_waiting(self, call: HandlerCall, result: CallResult) -> None:
+        """Say once that a task needs other code, although its calls return every few seconds."""
+        delivery = call.deliveries[0]
+        key = (delivery.name, get_message(result.error))
+        if key in self._waiting:
+            return
+        self._waiting.add(key)
+        failure = _describe_error(result.error, call.handler, delivery.name)
+        if failure is None:
+            return
+        awaited = "until the code fits them" if self._reloads else "for a worker that can run them"
+        notes = (
+            f"Its calls wait {awaited}. To discard them all:",
+            format_command_line(delivery.queue, "cancel-topic", delivery.name),
+        )
+        self._print_attempt([delivery], "waiting", None, failure=failure._replace(notes=notes))
 
     def _on_call_abandoned(self, call: HandlerCall, result: CallResult, **_: object) -> None:
         log_thread.call(lambda: self._on_call_ended(call, result))
@@ -94,11 +161,11 @@ class AttemptLines:
         self,
         deliveries: Sequence[Delivery],
         outcome: str,
-        seconds: float,
+        seconds: float | None,
         detail: str = "",
-        error: BaseException | None = None,
+        failure: _Failure | None = None,
     ) -> None:
-        if self._is_quiet and error is None and outcome != "timed out":
+        if self._is_quiet and failure is None and outcome != "timed out":
             return
         first = deliveries[0]
         groups = {delivery.group for delivery in deliveries}
@@ -107,13 +174,12 @@ class AttemptLines:
             group = f"({len(groups)} groups)"
         if len(deliveries) > 1:
             detail = ", ".join(filter(None, [f"{len(deliveries)} messages", detail]))
-        traceback = _get_new_traceback(error, first.name)
-        if error is not None and not traceback:
-            detail = ": ".join(filter(None, [detail, _summarize(format_error(error))]))
+        failure = failure or _Failure()
+        detail = ": ".join(filter(None, [detail, failure.summary]))
         line = self._table.format_line(
             first.queue, first.name, group, outcome, detail, seconds=seconds
         )
-        self._table.output.write(line, traceback=traceback)
+        self._table.output.write(line, *failure.notes, traceback=failure.traceback)
 
     # Messages that won't run again ----------------------------------------------------------
 
@@ -186,6 +252,38 @@ def _describe_retry(result: CallResult) -> str:
 
 def _format_delay(seconds: float) -> str:
     return "now" if seconds < 0.1 else f"in {format_duration(seconds)}"
+
+
+def _describe_error(
+    error: BaseException | None, handler: Handler[Any], name: str
+) -> _Failure | None:
+    """Return an error's traceback, or something shorter if the cause isn't in those frames."""
+    if error is None:
+        return None
+    if isinstance(error, UnknownTask) and not has_project_frame(error, handler):
+        # The task hasn't run. Only a module that fails on import has frames worth showing.
+        cause = None if error._absent_path else get_cause(error)
+        traceback = trim_import_traceback(_get_new_traceback(cause, ""))
+        return _Failure(_summarize(get_message(error)), traceback)
+    summary = _summarize(format_error(error))
+    traceback = _get_new_traceback(error, name)
+    if not traceback:
+        return _Failure(summary)
+
+    frame = printable(find_project_frame(error, handler).strip())
+    if frame and any(classify(related) is ErrorKind.MISSING_SCHEMA for related in walk(error)):
+        return _Failure(summary, notes=(frame, _describe_migrating()))
+    if frame and is_outage(error, is_project_file=get_file_test(handler)):
+        return _Failure(summary, notes=(frame,))
+    return _Failure(traceback=traceback)
+
+
+def _describe_migrating() -> str:
+    make, migrate = (
+        " ".join([get_program(), command, *get_project_options()])
+        for command in ("makemigrations", "migrate")
+    )
+    return f"If a model is new or has changed, run `{make}` and `{migrate}`."
 
 
 def _summarize(error_text: str) -> str:

@@ -25,6 +25,7 @@ DURATION_WIDTH = len("0.1 ms")
 NO_VALUE = "-"
 _COLORS = {
     "succeeded": "SUCCESS",
+    "running": "HTTP_NOT_MODIFIED",
     "failed": "ERROR",
     "timed out": "ERROR",
     "crashed": "ERROR",

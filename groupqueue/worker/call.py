@@ -40,7 +40,7 @@ class AttemptOutcome(enum.StrEnum):
     SPLIT = "split"
     """A batch has failed, and runs again in smaller calls to find the cause."""
     PASSED_ON = "passed on"
-    """This worker lacks the task, and leaves it to another one."""
+    """This worker lacks the task, and leaves it to another one, or to the next reload."""
     INTERRUPTED = "interrupted"
     """The lease was lost, or the process is exiting."""
 

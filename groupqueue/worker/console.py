@@ -1,4 +1,4 @@
-"""Format log records for the consoles that the project hasn't configured.
+"""Format groupqueue's log records for the terminal, and have each printed only once.
 
 Only the output changes. Other log handlers and error trackers receive every record whole.
 """
@@ -10,6 +10,7 @@ import logging
 import re
 import sys
 import time
+from collections.abc import Iterator
 from contextvars import ContextVar
 
 from django.core.management.color import Style, color_style, no_style
@@ -17,7 +18,8 @@ from django.core.management.color import Style, color_style, no_style
 from groupqueue import conf
 from groupqueue.core.exception_chains import walk
 from groupqueue.core.text_formatting import format_error, printable
-from groupqueue.core.tracebacks import trim_traceback
+from groupqueue.core.tracebacks import trim_import_traceback, trim_traceback
+from groupqueue.exceptions import ServerUnavailable
 from groupqueue.worker.exit_codes import EXIT_TIMEOUT
 from groupqueue.worker.log_escaping import FRAMEWORK_LOGGERS, LOGGERS
 from groupqueue.worker.options import WorkerOptions
@@ -70,6 +72,9 @@ class ConsoleFormatter(logging.Formatter):
         # The filter in `log_escaping` has already formatted the traceback.
         if error is None or record.name not in LOGGERS or not record.exc_text:
             return super().format(brief)
+        if getattr(record, "action", "") == "discovery_failed":
+            brief.exc_text = trim_import_traceback(record.exc_text)
+            return super().format(brief)
         if not is_repeat(error, record.exc_text, record.created):
             # Any other record is about an error of groupqueue's, which needs all of its frames.
             if hasattr(record, "message_name") or record.name in FRAMEWORK_LOGGERS:
@@ -93,13 +98,15 @@ class DevelopmentConsole(logging.StreamHandler):  # type: ignore[type-arg]
         super().__init__()
         self.colors = colors
         self._is_verbose = is_verbose
+        self._unreachable: set[tuple[str, int]] = set()
+        """The queues and shards whose current outage has been printed."""
         self.setFormatter(ConsoleFormatter())
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Leave out the records that repeat another line, or that a developer doesn't need."""
         if getattr(record, "action", "") in _REPLACED_ACTIONS:
             return False
-        return self._is_verbose or not _is_routine(record)
+        return self._is_verbose or not (_is_routine(record) or self._repeats_outage(record))
 
     def format(self, record: logging.LogRecord) -> str:
         """Begin a record with the time of day, and colour its first line by its level."""
@@ -114,40 +121,44 @@ class DevelopmentConsole(logging.StreamHandler):  # type: ignore[type-arg]
         lines = [line, *(INDENT + note for note in notes)]
         if traceback:
             lines.insert(1, traceback)
-        self.handle(logging.makeLogRecord({"msg": "\n".join(lines), "levelno": logging.INFO}))
+        # Bypass the project's record factory, since no other handler or filter sees this record.
+        self.handle(logging.LogRecord("", logging.INFO, "", 0, "\n".join(lines), None, None))
+
+    def _repeats_outage(self, record: logging.LogRecord) -> bool:
+        """Track the outages of Redis, whose start and end several threads report."""
+        action = getattr(record, "action", "")
+        if action == "relay_failed":
+            return any(isinstance(argument, ServerUnavailable) for argument in record.args or ())
+        shard = (getattr(record, "queue", ""), getattr(record, "shard", 0))
+        was_unreachable = shard in self._unreachable
+        if action == "queue_unreachable":
+            self._unreachable.add(shard)
+            return was_unreachable
+        if action == "queue_reached_again":
+            self._unreachable.discard(shard)
+            return not was_unreachable
+        return False
 
 
-def create_handler(options: WorkerOptions) -> logging.Handler:
-    """Return the log handler for a project that has none for groupqueue."""
-    has_color = options.force_color or (not options.no_color and _is_terminal())
-    colors = color_style(options.force_color) if has_color else no_style()
-    handler: logging.Handler
-    if conf.is_debug():
-        handler = DevelopmentConsole(colors, is_verbose=options.verbosity > 1)
-    else:
-        handler = logging.StreamHandler()
-        fmt = "%(asctime)s %(process)d %(levelname)s %(message)s"
-        handler.setFormatter(ConsoleFormatter(fmt, colors))
-    handler.name = HANDLER_NAME
-    return handler
+def install(options: WorkerOptions) -> None:
+    """Add the default console, unless the project has chosen where groupqueue's records go.
+
+    With DEBUG on, only a handler on groupqueue's own logger counts as such a choice.
+    """
+    logger = logging.getLogger("groupqueue")
+    if logger.handlers or (logger.hasHandlers() and not conf.is_debug()):
+        return
+    logger.addHandler(_create_handler(options))
+    for handler in _get_framework_handlers():
+        if handler.formatter is None:
+            handler.setFormatter(ConsoleFormatter())
+    for name in LOGGERS:
+        logging.getLogger(name).addFilter(_adjust_other_consoles)
 
 
 def format_clock(timestamp: float) -> str:
     """Format the time of day with which a line begins."""
     return time.strftime("%H:%M:%S  ", time.localtime(timestamp))
-
-
-def shorten_task_failures() -> None:
-    """Also apply the formatter where the Tasks framework prints a final failure by default."""
-    for handler in _get_framework_handlers():
-        if handler.formatter is None:
-            handler.setFormatter(ConsoleFormatter())
-
-
-def hide_task_records() -> None:
-    """Keep the Tasks framework's records of the worker's attempts off the default consoles."""
-    for handler in _get_framework_handlers():
-        handler.addFilter(_is_not_attempt)
 
 
 def is_repeat(error: BaseException, traceback: str, now: float) -> bool:
@@ -167,6 +178,20 @@ def is_repeat(error: BaseException, traceback: str, now: float) -> bool:
     return False
 
 
+def _create_handler(options: WorkerOptions) -> logging.Handler:
+    has_color = options.force_color or (not options.no_color and _is_terminal())
+    colors = color_style(options.force_color) if has_color else no_style()
+    handler: logging.Handler
+    if conf.is_debug():
+        handler = DevelopmentConsole(colors, is_verbose=options.verbosity > 1)
+    else:
+        handler = logging.StreamHandler()
+        fmt = "%(asctime)s %(process)d %(levelname)s %(message)s"
+        handler.setFormatter(ConsoleFormatter(fmt, colors))
+    handler.name = HANDLER_NAME
+    return handler
+
+
 def _get_framework_handlers() -> list[logging.Handler]:
     """Return the default log handlers that print the Tasks framework's records."""
     handlers = [logging.lastResort] if logging.lastResort else []  # The backport has no handler.
@@ -174,6 +199,56 @@ def _get_framework_handlers() -> list[logging.Handler]:
         django_handlers = logging.getLogger("django").handlers
         handlers += [handler for handler in django_handlers if handler.name == "console"]
     return handlers
+
+
+def _adjust_other_consoles(record: logging.LogRecord) -> bool:
+    """A logger's filter that keeps other consoles from repeating the default console's output.
+
+    It runs for each record, because a task's `logging.info()` gives the root logger a handler.
+    """
+    if conf.is_debug():
+        for handler in logging.getLogger().handlers:
+            if _is_console(handler):
+                handler.addFilter(_is_not_own_record)
+        if record.name in FRAMEWORK_LOGGERS:
+            for handler in _iter_handlers(logging.getLogger(record.name)):
+                if _is_console(handler):
+                    handler.addFilter(_is_not_attempt)
+        return True
+    for handler in logging.getLogger().handlers:
+        if _is_implicit_console(handler):
+            handler.addFilter(_is_not_own_record)
+            handler.setFormatter(ConsoleFormatter(logging.BASIC_FORMAT))
+    return True
+
+
+def _iter_handlers(logger: logging.Logger | None) -> Iterator[logging.Handler]:
+    """Yield the handlers that may receive a logger's records."""
+    while logger is not None:
+        yield from logger.handlers
+        logger = logger.parent
+    if logging.lastResort:
+        yield logging.lastResort
+
+
+def _is_console(handler: logging.Handler) -> bool:
+    stream = getattr(handler, "stream", None)
+    if stream is None:  # As in Rich's handler.
+        stream = getattr(getattr(handler, "console", None), "file", None)
+    standard_streams = (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)
+    return stream is not None and stream in standard_streams
+
+
+def _is_implicit_console(handler: logging.Handler) -> bool:
+    """Return whether a handler is like the one that `logging.info()` adds by itself."""
+    formatter = handler.formatter
+    if formatter is None or type(formatter) is not logging.Formatter:
+        return False
+    return formatter._fmt == logging.BASIC_FORMAT and _is_console(handler)
+
+
+def _is_not_own_record(record: logging.LogRecord) -> bool:
+    return str(record.name).partition(".")[0] != "groupqueue"
 
 
 def _is_not_attempt(record: logging.LogRecord) -> bool:

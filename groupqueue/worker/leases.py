@@ -64,6 +64,8 @@ class Source:
     """The --batch option. If it is set, a lease's messages are handled in consecutive calls."""
     is_isolated: bool = False
     """Whether this is the isolation process, which only claims quarantined messages."""
+    reloads: bool = False
+    """The --reload option."""
     last_token: int = 0
     """The highest token received."""
     paused_topics: Sequence[str] = ()

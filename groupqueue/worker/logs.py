@@ -6,6 +6,7 @@ import logging
 import threading
 import time
 from collections.abc import Sequence
+from contextvars import Context, copy_context
 from typing import Any, NamedTuple
 
 from django.dispatch import Signal
@@ -52,10 +53,8 @@ _STOP_REASONS = {
 def configure_logging(options: WorkerOptions) -> None:
     """Connect the logging receivers, and add a log handler if the project has none."""
     log_escaping.install()
+    console.install(options)
     root = logging.getLogger("groupqueue")
-    if not root.hasHandlers():
-        root.addHandler(console.create_handler(options))
-        console.shorten_task_failures()
     if root.level == logging.NOTSET:
         root.setLevel(_LEVELS.get(options.verbosity, logging.INFO))
     _connect(signals.message_failed, _log_failed, logging.WARNING)
@@ -94,6 +93,21 @@ def get_log_fields(action: str, delivery: Delivery | None, **extra: object) -> d
             "attempt": delivery.attempt,
         }
     return fields
+
+
+def get_log_context(delivery: Delivery | None) -> Context:
+    """Return the context in which to log a record about a delivery, from any thread.
+
+    If its call has run in this process, log filters then see the call's context variables.
+    """
+    context = None if delivery is None else delivery._log_context
+    return copy_context() if context is None else context.copy()
+
+
+def describe_lookup(queue: str, message_id: str) -> str:
+    """Say how to find a call, in a record that lacks the call's context variables."""
+    command = format_command_line(queue, "message --payloads", message_id)
+    return f"to see the call and its headers, run `{command}`"
 
 
 def describe_stop_reason(reason: str) -> str:
@@ -144,7 +158,10 @@ def _log_failed(
     next_step = (
         "not retrying" if retry_seconds is None else f"next attempt in {retry_seconds:.1f} s"
     )
-    log.warning(
+    if delivery.get_call is None:  # The call ran in a process that has exited.
+        next_step += f"; {describe_lookup(delivery.queue, delivery.id)}"
+    get_log_context(delivery).run(
+        log.warning,
         "%s; %s",
         describe_event("timed out" if isinstance(error, HandlerTimeout) else "failed", delivery),
         next_step,
@@ -167,12 +184,12 @@ def _log_expired(message_id: str, group: str, queue: str, **_: Any) -> None:
 
 
 def _log_dead(**fields: Any) -> None:
-    text = "%s %r in group %r was dead-lettered (reason: %s). Error: %s"
+    text = "%s %r in group %r was dead-lettered (reason: %s)%s. Error: %s"
     _log_exhausted("message_dead", text, **fields)
 
 
 def _log_group_halted(**fields: Any) -> None:
-    text = "%s %r halted group %r (reason: %s). Error: %s. %s %s"
+    text = "%s %r halted group %r (reason: %s)%s. Error: %s. %s %s"
     command = format_command_line(fields["queue"], "retry", fields["group"])
     _log_exhausted("group_halted", text, describe_halt(fields["delivery"]), command, **fields)
     for schedule in get_schedules(fields["queue"]).values():
@@ -194,12 +211,15 @@ def _log_exhausted(
     **_: Any,
 ) -> None:
     fields = {"message_id": message_id, "group": group, "queue": queue, "reason": reason}
-    log.error(
+    has_run_here = delivery is not None and delivery.get_call is not None
+    get_log_context(delivery).run(
+        log.error,
         text,
         _get_noun(delivery).capitalize(),
         delivery.name if delivery else message_id,
         group,
         reason,
+        "" if has_run_here else f"; {describe_lookup(queue, message_id)}",
         error,
         *advice,
         exc_info=get_exc_info(exception),
@@ -208,7 +228,8 @@ def _log_exhausted(
 
 
 def _log_lease_lost(delivery: Delivery, **_: Any) -> None:
-    log.warning(
+    get_log_context(delivery).run(
+        log.warning,
         "Lease lost. %s",
         describe_event("may run again", delivery),
         extra=get_log_fields("lease_lost", delivery),
@@ -339,7 +360,8 @@ def log_interrupted(running: Sequence[InterruptedMessage]) -> None:
             outcome = "its lease was already lost"
         else:
             outcome = "releasing it without counting the delivery as an attempt"
-        log.warning(
+        get_log_context(delivery).run(
+            log.warning,
             "%s; %s",
             describe_event(f"interrupted after {seconds:.1f} s", delivery),
             outcome,

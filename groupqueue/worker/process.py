@@ -70,6 +70,7 @@ from groupqueue.worker.watchdog import Watchdog
 
 if TYPE_CHECKING:
     from groupqueue.outbox.relay import Relay
+    from groupqueue.worker.attempt_lines import AttemptLines
 
 log = logging.getLogger("groupqueue.worker")
 
@@ -91,11 +92,13 @@ def run(
     debugging.install(options.terminal)
     registry.discover()
     _import_optional_modules()
-    _install_attempt_lines(options)
+    lines = _install_attempt_lines(options)
     if options.conn_max_age is not None:
         set_conn_max_age(float(options.conn_max_age))
     try:
-        process = WorkerProcess(options, Scoreboard(scoreboard_fd), report_to=report_to)
+        process = WorkerProcess(
+            options, Scoreboard(scoreboard_fd), report_to=report_to, lines=lines
+        )
     except GroupQueueError as error:
         log.error("Worker failed to start: %s", error, extra={"action": "start_failed"})
         return EXIT_CONFIGURATION
@@ -110,7 +113,14 @@ class WorkerProcess:
     the quarantined message would be blamed.
     """
 
-    def __init__(self, options: WorkerOptions, scoreboard: Scoreboard, *, report_to: int) -> None:
+    def __init__(
+        self,
+        options: WorkerOptions,
+        scoreboard: Scoreboard,
+        *,
+        report_to: int,
+        lines: AttemptLines | None = None,
+    ) -> None:
         self._options = options
         self._report_to = report_to
         self._host = socket.gethostname()
@@ -174,6 +184,7 @@ class WorkerProcess:
             restart=self._shutdown.restart,
             exit_now=self._shutdown.force,
             report=self._report,
+            on_check=lines.print_long_calls if lines else None,
             expire_leases=lambda: expire_leases(self._table, self._signal_thread.send_signal),
         )
         self._recycling: RecyclingLimits | None = None
@@ -505,6 +516,7 @@ def _create_sources(options: WorkerOptions) -> list[Source]:
             queue_index=index,
             max_batch=options.batch,
             is_isolated=options.is_isolated,
+            reloads=options.reload,
         )
         for index, config in enumerate(configs)
     ]
@@ -521,8 +533,9 @@ def _import_optional_modules() -> None:
         from groupqueue.worker import outbox_modules  # noqa: F401, PLC0415 - optional app
 
 
-def _install_attempt_lines(options: WorkerOptions) -> None:
-    if conf.is_debug():
-        from groupqueue.worker import attempt_lines  # noqa: PLC0415 - only for development
+def _install_attempt_lines(options: WorkerOptions) -> AttemptLines | None:
+    if not conf.is_debug():
+        return None
+    from groupqueue.worker import attempt_lines  # noqa: PLC0415 - only for development
 
-        attempt_lines.install(options)
+    return attempt_lines.install(options)

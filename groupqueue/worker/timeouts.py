@@ -12,12 +12,14 @@ from types import FrameType
 
 from groupqueue import integrations
 from groupqueue.core import calls
+from groupqueue.core.delivery import Delivery
 from groupqueue.core.display_names import TASK_TOPICS, split_label
 from groupqueue.core.messages import get_group_name
 from groupqueue.core.settlements import format_details
 from groupqueue.core.text_formatting import format_error
 from groupqueue.exceptions import HandlerTimeout
 from groupqueue.worker.blame import TIMEOUT
+from groupqueue.worker.logs import describe_lookup, get_log_context
 from groupqueue.worker.scoreboard import Entry
 
 log = logging.getLogger("groupqueue.worker")
@@ -47,9 +49,17 @@ def describe(entries: Sequence[Entry], frames: Sequence[FrameSummary]) -> Handle
 
 
 def report(
-    error: HandlerTimeout, queue: str, entry: Entry, frames: Sequence[FrameSummary], next_step: str
+    error: HandlerTimeout,
+    queue: str,
+    entry: Entry,
+    frames: Sequence[FrameSummary],
+    next_step: str,
+    *,
+    delivery: Delivery | None = None,
 ) -> None:
-    """Log a timeout and send it to Sentry."""
+    """Log a timeout and send it to Sentry. `delivery` is given if the call is in this process."""
+    if delivery is None:
+        next_step += f"; {describe_lookup(queue, entry.message_id)}"
     topic, name = split_label(entry.label)
     fields = {
         "message_id": entry.message_id,
@@ -57,7 +67,8 @@ def report(
         "group": get_group_name(entry.key),
         "queue": queue,
     }
-    log.error(
+    get_log_context(delivery).run(
+        log.error,
         "Task %s; %s" if topic in TASK_TOPICS else "Handler timed out: %s; %s",
         error,
         next_step,

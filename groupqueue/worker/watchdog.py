@@ -62,12 +62,13 @@ class Watchdog(PeriodicThread):
         exit_now: Callable[[], None],
         expire_leases: Callable[[], float],
         report: Callable[[dict[str, object]], None] = lambda _: None,
+        on_check: Callable[[list[HandlerCall]], None] | None = None,
     ) -> None:
         """Initialise the watchdog.
 
         `restart` drains the process within a number of seconds. `expire_leases` must not block, and
         returns the monotonic time at which the next lease expires. `report` sends fields to the
-        supervisor.
+        supervisor. `on_check` receives the running calls that aren't being debugged.
         """
         super().__init__(
             "watchdog",
@@ -81,6 +82,7 @@ class Watchdog(PeriodicThread):
         self._exit_now = exit_now
         self._expire_leases = expire_leases
         self._report_status = report
+        self._on_check = on_check
         self._is_restarting = False
         self._is_orphaned = False
         """Whether the supervisor has exited."""
@@ -117,6 +119,10 @@ class Watchdog(PeriodicThread):
         self._check_event_loop(now)
         if self._is_restarting and self._are_all_leases_stuck(overdue):
             self._exit_now()  # There is no other handler to wait for.
+        if self._on_check:
+            self._on_check(
+                [call for call in list(self._table.running) if call not in self._debugged]
+            )
 
     def take_over(self) -> None:
         """Enforce timeouts without the supervisor, even if a handler keeps the GIL from now on."""
@@ -263,7 +269,8 @@ class Watchdog(PeriodicThread):
         error = timeouts.describe(entries, frames)
         call.timeout = error
         queue = call.queue.name
-        log_thread.call(partial(timeouts.report, error, queue, entries[0], frames, next_step))
+        report = partial(timeouts.report, error, queue, entries[0], frames, next_step)
+        log_thread.call(partial(report, delivery=call.deliveries[0]))
         return True
 
 

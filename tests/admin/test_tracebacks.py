@@ -44,6 +44,32 @@ def test_traceback_starts_at_the_task(full: str, short: str, margin: str, separa
     assert [(block.text, block.is_closed) for block in blocks] == [(short, False), (full, True)]
 
 
+EXECUTOR = frame("/env/groupqueue/worker/execution/executor.py", "invoke")
+QUERY = frame("/env/django/db/models/query.py", "create")
+
+
+@pytest.mark.parametrize("topic", ["user.create", "query.create"])
+def test_topic_is_not_taken_for_a_function(topic: str) -> None:
+    own = frame("/srv/shop/handlers.py", "add_user") + QUERY + ERROR
+
+    blocks = traceback_blocks(START + EXECUTOR + own, topic, block_id="id", caption="")
+
+    assert blocks[0].text == START + own
+
+
+@pytest.mark.parametrize(
+    "folder", ["django_tasks/shop", "asyncio/shop", "groupqueue/core", "groupqueue/tasks"]
+)
+@pytest.mark.parametrize("function", ["create", "other_name"])
+def test_project_folder_is_not_taken_for_a_library(folder: str, function: str) -> None:
+    own = frame(f"/srv/{folder}/tasks.py", function) + QUERY + ERROR
+    name = f"{folder.partition('/')[2]}.tasks.create"
+
+    blocks = traceback_blocks(START + EXECUTOR + WORKER + own, name, block_id="id", caption="")
+
+    assert blocks[0].text == START + own
+
+
 @pytest.mark.parametrize(
     "text",
     [START + WORKER + ERROR, START + WORKER + CODEC + ERROR, START + TASK + ERROR, "(hidden)"],

@@ -263,7 +263,7 @@ def test_reload_notices_a_repaired_tasks_module(project: Project) -> None:
         return "handler  in.tasks" in worker.printed
 
     try:
-        worker.wait_for_printed("handler  in.views")
+        worker.wait_for_logged("waiting for a code change")
         tasks = project.directory / "shop/tasks.py"
         tasks.with_suffix(".new").write_text(declare("in.tasks"))
         tasks.with_suffix(".new").replace(tasks)

@@ -14,6 +14,8 @@ from pytest_django import Settings
 
 from support.servers import Server, start_server
 from tests.conftest import Servers
+from tests.docs.project import Project
+from tests.worker.developer_site import Site
 from tests.worker.harness import WorkerHarness
 
 
@@ -71,6 +73,20 @@ def valkey(tmp_path: Path) -> Iterator[Server]:
 def valkey_harness(valkey: Server, tmp_path: Path, settings: Settings) -> Iterator[WorkerHarness]:
     """A harness on a disposable Valkey server."""
     yield from _create_harness(valkey, tmp_path, settings)
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Project:
+    """An empty directory for a project."""
+    return Project(tmp_path)
+
+
+@pytest.fixture
+def site(project: Project, default_server: Server) -> Iterator[Site]:
+    """A project to create, with its own queues on the shared server."""
+    site = Site(project, default_server.url)
+    yield site
+    site.close()
 
 
 def _create_harness(server: Server, directory: Path, settings: Any) -> Iterator[WorkerHarness]:

@@ -3,92 +3,12 @@
 from __future__ import annotations
 
 import re
-import uuid
-from collections.abc import Iterator
 
 import pytest
 
-from support.servers import Server
-from tests.docs.project import ROOT, Project
 from tests.markdown import Block
-from tests.worker.harness import Worker
+from tests.worker.developer_site import COMMAND, Site, find_outcomes
 
-SETTINGS = """# mysite/settings.py, at the end
-DEBUG = {debug}
-DATABASES["default"]["NAME"] = BASE_DIR / "db.sqlite3"
-GROUPQUEUE["default"] |= {{"CONNECTION": {url!r}, "PREFIX": {prefix!r}}}
-GROUPQUEUE["mail"] = GROUPQUEUE["default"] | {{"PREFIX": {prefix!r} + "-mail"}}
-"""
-TASKS = """# shop/tasks.py
-import time
-from django.conf import settings
-from groupqueue import Snooze
-from groupqueue.exceptions import TaskCancelled
-from groupqueue.tasks import task
-
-def check():
-    if not (settings.BASE_DIR / "fixed").exists():
-        raise ValueError("card declined")
-
-@task(group="order-{number}", max_attempts=2, backoff=(0.01, 0.01))
-def charge(number, secret=""):
-    check()
-
-@task(group="order-{number}")
-def ship(number): ...
-
-@task(group="Ada's mail", queue_name="mail", max_attempts=1)
-async def send(must_check):
-    if must_check:
-        check()
-
-@task(max_attempts=1)
-def export():
-    check()
-
-@task(group="order-{number}", backoff=(3600, 3600))
-def refund(number):
-    check()
-
-@task(concurrency=3, on_error={KeyError: "fail"})
-def look_up():
-    raise KeyError
-
-@task(retry_for="1h", backoff=(3600, 3600))
-def sync():
-    check()
-
-@task(backoff=(3600, 3600))
-def connect():
-    raise ConnectionRefusedError
-
-@task(max_block=0.2, backoff=(0.1, 0.1))
-def give_up():
-    raise ConnectionRefusedError
-
-@task(coalesce=True)
-def poll():
-    raise Snooze(3600)
-
-@task
-def stop():
-    raise TaskCancelled
-
-@task(group="slow", timeout=0.5, on_error={"groupqueue.HandlerTimeout": {"max_attempts": 1}})
-def hang():
-    print("a whole line")
-    print("part of a line", end="")
-    time.sleep(3600)
-"""
-HANDLERS = """# shop/handlers.py
-from groupqueue import handler
-from shop.tasks import check
-
-@handler("orders.paid", max_attempts=1)
-def order_paid(delivery):
-    if delivery.payload:
-        check()
-"""
 MORE_HANDLERS = """# shop/handlers.py, at the end
 import os, time
 from django.conf import settings
@@ -121,67 +41,6 @@ def rows(deliveries): ...
 @handler("count")
 def count(delivery: Delivery[int]): ...
 """
-COMMAND = re.compile(r"python -m django group_queues .*")
-OUTCOME = re.compile(
-    r"^\d\d:\d\d:\d\d  (?:(?:default|mail) +)?(\S+)  +(.+?)  +(\w+(?: out)?) ", re.M
-)
-
-
-class Site:
-    """A project, and the workers that run in it."""
-
-    def __init__(self, project: Project, url: str) -> None:
-        self.project = project
-        self._url = url
-        self._workers: list[Worker] = []
-
-    def create(self, *, debug: bool = True) -> None:
-        self.project.create_from_manual()
-        settings = SETTINGS.format(debug=debug, url=self._url, prefix=uuid.uuid4().hex)
-        self.project.write(*(Block("python", text) for text in (settings, TASKS, HANDLERS)))
-        self.project.run("django-admin migrate")
-
-    def call(self, code: str) -> None:
-        self.project.shell(f"from groupqueue import *; from shop.tasks import *; {code}")
-
-    def fix(self) -> None:
-        (self.project.directory / "fixed").touch()
-
-    def start(self, *options: object, launcher: tuple[str, ...] = ()) -> Worker:
-        environment = {
-            "DJANGO_SETTINGS_MODULE": "mysite.settings",
-            "PYTHONPATH": f"{self.project.directory}:{ROOT}",
-        }
-        self._workers.append(Worker(options, environment, launcher=launcher))
-        return self._workers[-1]
-
-    def burst(self, *options: object) -> Worker:
-        worker = self.start("--burst", *options)
-        assert worker.wait() == 0
-        return worker
-
-    def close(self) -> None:
-        for worker in self._workers:
-            worker.request_stop()
-            worker.close()
-            print(worker.printed, worker.log)  # noqa: T201 - pytest shows it on failure
-
-
-@pytest.fixture
-def project(tmp_path) -> Project:
-    return Project(tmp_path)
-
-
-@pytest.fixture
-def site(project: Project, default_server: Server) -> Iterator[Site]:
-    site = Site(project, default_server.url)
-    yield site
-    site.close()
-
-
-def find_outcomes(log: str, group: str) -> list[tuple[str, str]]:
-    rows = OUTCOME.findall(log)
-    return [(name.rpartition(".")[2], outcome) for name, shown, outcome in rows if shown == group]
 
 
 @pytest.mark.long
@@ -244,7 +103,8 @@ def test_each_attempt_has_one_line(site: Site) -> None:
     assert re.search(r"connect .* attempt 1, retrying in", log)
     assert "attempt 2 of 2, not retrying: ValueError: card declined" in log
     first_frames = re.findall(r"^Traceback .*\n.*, in (\w+)$", log, re.M)
-    assert sorted(first_frames) == ["charge", "connect", "export", "refund", "sync"]
+    assert sorted(first_frames) == ["charge", "export", "refund", "sync"]
+    assert re.search(r'ConnectionRefusedError: ?\n +File ".*tasks.py", line \d+, in connect\n', log)
     assert "Task id=" not in log
     assert "\x1b" not in log
 
@@ -257,7 +117,7 @@ def test_time_limit_does_not_restart_the_count_of_attempts(site: Site) -> None:
     site.create()
     site.call("give_up.enqueue()")
 
-    log = site.start("default").wait_for_logged("dead letters")
+    log = site.start("default").wait_for_logged("halted")
 
     counts = re.findall(r"attempt ([^,]+),", log)
     assert counts == [str(number + 1) for number in range(len(counts))]
@@ -383,6 +243,7 @@ def test_banner_describes_the_tasks_and_stays_short(site: Site) -> None:
     assert "task shop.tasks.look_up 3 at a time\n" in banner
     assert "queue mail (needs another worker)\n" in banner
     assert "handler orders.paid shop.handlers.order_paid\n" in banner
+    assert "task shop.tasks.give_up group (set by a function)\n" in banner
     assert "groupqueue.tasks" not in banner
     assert "group_queues" not in banner
 

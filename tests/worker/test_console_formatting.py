@@ -12,10 +12,11 @@ from unittest import mock
 import pytest
 from django.core.management.color import no_style
 
-from groupqueue.exceptions import HandlerTimeout
+from groupqueue.exceptions import HandlerTimeout, ServerUnavailable
 from groupqueue.worker import timeouts
 from groupqueue.worker.attempt_table import AttemptTable
 from groupqueue.worker.console import DevelopmentConsole
+from groupqueue.worker.logs import OutageLogger
 from groupqueue.worker.options import WorkerOptions
 from groupqueue.worker.scoreboard import Activity, Entry
 from groupqueue.worker.supervisor import lease_reaper
@@ -47,6 +48,24 @@ def test_killed_process_has_lines_for_the_timeouts_that_are_not_blamed(
 
     [line] = console.stream.getvalue().splitlines()
     assert line.split()[1:5] == ["topic", "b", "timed", "out"]
+
+
+def test_outage_has_one_line_at_its_start_and_one_at_its_end(
+    console: DevelopmentConsole, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "groupqueue.worker")
+    reporters = [OutageLogger("default"), OutageLogger("default", component="the lease renewer")]
+
+    for _ in range(2):
+        for reporter in reporters:
+            reporter.record_failure(ServerUnavailable("refused"))
+        for reporter in reporters:
+            reporter.record_success()
+    for record in caplog.records:
+        console.handle(record)
+
+    lines = console.stream.getvalue().splitlines()
+    assert [line.split()[1] for line in lines] == ["Cannot", "Reconnected"] * 2
 
 
 def test_repeated_timeout_names_its_error_once(console: DevelopmentConsole) -> None:

@@ -182,9 +182,19 @@ class Command(BaseCommand):
         PID 1 in a container would ignore SIGTERM during that time.
         """
         with handle_signals(_exit_on_signal):
+            if options.get("reload") or conf.is_debug():
+                self._discover(must_succeed=bool(options.get("reload")))
             # List the handlers now: system checks import modules that worker processes don't.
             self._handlers = dict(handlers.registered())
             return super().execute(*args, **options)
+
+    def _discover(self, *, must_succeed: bool) -> None:
+        """Import the tasks. If that must succeed and doesn't, restart once it has been repaired."""
+        started_at = time.time()
+        errors = autoreload.discover_quietly()
+        if errors and must_succeed:  # Running without them would use up their calls' attempts.
+            autoreload.wait_for_repair(errors[0], started_at)
+            autoreload.restart(self._entry_point)
 
     @escaped_errors()
     def handle(self, **values: Any) -> None:

@@ -25,6 +25,7 @@ import sys
 import time
 import weakref
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextvars import copy_context
 from functools import cache, partial
 from types import ModuleType
 from typing import Any
@@ -136,6 +137,7 @@ def invoke(
         if signals.message_started.receivers:
             for delivery in call.deliveries:
                 signals.send(signals.message_started, handler, delivery=delivery)
+        _keep_log_context(call)  # For a timeout.
 
         argument = call.deliveries[0] if handler.batch is None else list(call.deliveries)
         outer_loop = stray_loops.get_loop()
@@ -152,6 +154,7 @@ def invoke(
             stray_loops.detach(handler.label, keep=outer_loop)
         check()
     except catch as error:
+        _keep_log_context(call)
         try:
             check()
             is_left_open = False
@@ -185,6 +188,7 @@ async def ainvoke(
         if signals.message_started.receivers:
             for delivery in call.deliveries:
                 await signals.asend(signals.message_started, handler, delivery=delivery)
+        _keep_log_context(call)  # For a timeout.
 
         argument = call.deliveries[0] if handler.batch is None else list(call.deliveries)
         if handler.once:
@@ -193,6 +197,7 @@ async def ainvoke(
             await _await_in_scope(call, wrap(handler), argument)
         await check()
     except catch as error:
+        _keep_log_context(call)
         try:
             await check()
             is_left_open = False
@@ -221,6 +226,13 @@ def log_internal_error(error: BaseException) -> None:
         exc_info=get_exc_info(error),
         extra={"action": "handling_broke_off"},
     )
+
+
+def _keep_log_context(call: HandlerCall) -> None:
+    """Save the context variables, such as a request's id, before the middleware resets them."""
+    context = copy_context()
+    for delivery in call.deliveries:
+        delivery._log_context = context
 
 
 def _call_with_once(

@@ -48,7 +48,11 @@ from groupqueue.exceptions import (
 )
 from groupqueue.worker import blame, known_tasks
 from groupqueue.worker.call import AttemptCount, AttemptOutcome, CallResult, HandlerCall
-from groupqueue.worker.execution.project_frames import find_project_frame, get_file_test
+from groupqueue.worker.execution.project_frames import (
+    find_project_frame,
+    get_file_test,
+    has_project_frame,
+)
 from groupqueue.worker.logs import describe_event, get_log_fields
 
 log = logging.getLogger("groupqueue.worker")
@@ -95,14 +99,14 @@ def get_failure_result(
     blamed = unfinished[0]
 
     if isinstance(error, UnknownTask):
-        if known_tasks.is_known_elsewhere(blamed):  # Leave it to another worker, as in a deploy.
-            delay_seconds = random.uniform(*NEW_TASK_SECONDS)  # noqa: S311 - jitter
-            release = Settlement.release(blamed.lease, delay_seconds, format_error(error))
-            return CallResult(finished, seconds, AttemptOutcome.PASSED_ON, release, error)
         is_deleted = error._absent_path == blamed.name  # As opposed to failing on import.
         if is_deleted and known_tasks.is_obsolete_tick(blamed):
             _log_dropped_tick(blamed)
             return CallResult(call.deliveries, seconds)
+        if known_tasks.is_known_elsewhere(blamed) or _awaits_reload(call, error):
+            delay_seconds = random.uniform(*NEW_TASK_SECONDS)  # noqa: S311 - jitter
+            release = Settlement.release(blamed.lease, delay_seconds, format_error(error))
+            return CallResult(finished, seconds, AttemptOutcome.PASSED_ON, release, error)
     return _apply_retry_policy(call, error, finished, blamed, seconds)
 
 
@@ -175,6 +179,13 @@ def exhausted_settlement(
     if policy.on_exhausted == "dead_letter_group":
         return Settlement.dead_group(lease, reason, error_text)
     return Settlement.halt(lease, reason, error_text)
+
+
+def _awaits_reload(call: HandlerCall, error: UnknownTask) -> bool:
+    """Return whether a task that couldn't be called should wait for the developer's next edit."""
+    if not call.leases[0].source.reloads or _is_expected(call, error):
+        return False
+    return not has_project_frame(error, call.handler)  # Otherwise, the task has run.
 
 
 def _get_cancelled_result(

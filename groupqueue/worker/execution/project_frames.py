@@ -44,6 +44,12 @@ def get_file_test(handler: Handler[Any]) -> Callable[[str], bool]:
     return partial(_is_project_file, handler_package=_get_package(handler))
 
 
+def has_project_frame(error: BaseException, handler: Handler[Any]) -> bool:
+    """Return whether an error itself, rather than its cause, has passed through the project."""
+    is_project_file = get_file_test(handler)
+    return any(is_project_file(frame.f_code.co_filename) for frame, _line in _list_frames(error))
+
+
 def _list_frames(error: BaseException) -> list[tuple[FrameType, int]]:
     frames = list(walk_tb(get_traceback(error)))
     while members := get_members(error):  # A group's traceback ends with that of its last member.

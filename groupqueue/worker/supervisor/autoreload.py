@@ -9,12 +9,15 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import importlib.machinery
 import json
+import logging
+import math
 import os
 import sys
 import threading
 import time
-import traceback
+import zlib
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NoReturn
@@ -24,6 +27,9 @@ from django.utils import autoreload
 from groupqueue.common.os_signals import handle_signals
 from groupqueue.common.system import system
 from groupqueue.core.exception_chains import get_source_files
+from groupqueue.core.text_formatting import format_traceback
+from groupqueue.core.tracebacks import trim_import_traceback
+from groupqueue.core.transient_errors import is_outage
 from groupqueue.registry import discover
 from groupqueue.worker.supervisor.original_command_line import (
     EntryPoint,
@@ -32,6 +38,33 @@ from groupqueue.worker.supervisor.original_command_line import (
 )
 
 POLL_SECONDS = 0.5
+RETRY_SECONDS = 5.0
+"""How soon to restart after an error that can end without a code change."""
+_SHOWN_ERROR_ENV_VAR = "GROUPQUEUE_SHOWN_ERROR"
+"""Tells the run after such a restart which error not to print again."""
+
+
+def discover_quietly() -> list[BaseException]:
+    """Find the tasks and handlers, and return the errors of the modules that use groupqueue.
+
+    Nothing is logged, because each worker process logs the modules that it can't import.
+    """
+    errors = []
+
+    def intercept(record: logging.LogRecord) -> bool:
+        if getattr(record, "action", "") != "discovery_failed":
+            return True
+        if record.levelno >= logging.ERROR and record.exc_info and record.exc_info[1] is not None:
+            errors.append(record.exc_info[1])
+        return False
+
+    logger = logging.getLogger("groupqueue")
+    logger.addFilter(intercept)
+    try:
+        discover()
+    finally:
+        logger.removeFilter(intercept)
+    return errors
 
 
 def watch(on_change: Callable[[], None]) -> None:
@@ -42,6 +75,7 @@ def watch(on_change: Callable[[], None]) -> None:
         reloader.stop()  # On Windows, this process outlives the restart.
         return True  # Stop the autoreloader from restarting the process itself.
 
+    os.environ.pop(_SHOWN_ERROR_ENV_VAR, None)  # This run has started.
     autoreload.file_changed.connect(changed, weak=False)
     reloader = autoreload.get_reloader()
     # The reloader only knows the modules that were imported successfully.
@@ -53,11 +87,20 @@ def watch(on_change: Callable[[], None]) -> None:
 def wait_for_repair(error: BaseException, started_at: float) -> None:
     """Print the error that ended a run, and wait for a source file to change.
 
-    `started_at` is the timestamp at which the run began. Any change since then ends the wait.
+    `started_at` is the timestamp at which the run began. Any change since then ends the wait. So
+    does the arrival of a missing module. If the error came from a server, the wait is short.
     """
     is_plain_exit = isinstance(error, SystemExit) and isinstance(error.code, int)
-    if not is_plain_exit:  # A command prints its own error before it exits with a status.
-        traceback.print_exception(error)
+    # A command prints its own error before it exits with a status.
+    text = "" if is_plain_exit else trim_import_traceback(format_traceback(error))
+    checksum = str(zlib.crc32(text.encode(errors="replace")))
+    is_repeat = os.environ.pop(_SHOWN_ERROR_ENV_VAR, None) == checksum
+    is_transient = is_outage(error, is_migrating=True)
+    retry_at = time.monotonic() + (RETRY_SECONDS if is_transient else math.inf)
+    missing_module = error.name if isinstance(error, ModuleNotFoundError) else None
+    if missing_module and _is_installed(missing_module):  # It has failed for another reason.
+        missing_module = None
+
     reloader = autoreload.StatReloader()
     reloader.extra_files.update(Path(file).absolute() for file in get_source_files(error))
     with handle_signals(lambda *_: sys.exit(0)):
@@ -69,8 +112,15 @@ def wait_for_repair(error: BaseException, started_at: float) -> None:
             for file, modified_at in reloader.snapshot_files()
             if modified_at <= started_at or modified_at > now
         }
-        sys.stderr.write("groupqueue: waiting for a code change\n")
+        if not is_repeat:
+            awaited = "the error to end" if is_transient else "a code change"
+            sys.stderr.write(f"{text}groupqueue: waiting for {awaited}; tasks wait until then\n")
         while set(reloader.snapshot_files()) == unchanged:
+            if missing_module and _is_installed(missing_module):
+                return
+            if time.monotonic() >= retry_at:
+                os.environ[_SHOWN_ERROR_ENV_VAR] = checksum
+                return
             time.sleep(POLL_SECONDS)
 
 
@@ -90,3 +140,13 @@ def restart(entry_point: EntryPoint | None) -> NoReturn:
         arguments = autoreload.get_child_arguments()
     os.environ.update(get_startup_environment() or {})
     system.replace_process(arguments)
+
+
+def _is_installed(module: str) -> bool:
+    """Return whether a module can be found, without importing its package."""
+    importlib.invalidate_caches()
+    package, _, _name = module.rpartition(".")
+    if not package:
+        return importlib.machinery.PathFinder.find_spec(module) is not None
+    path = getattr(sys.modules.get(package), "__path__", [])
+    return importlib.machinery.PathFinder.find_spec(module, path) is not None
