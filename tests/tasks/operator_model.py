@@ -94,6 +94,8 @@ class Operator:
     """By group, the message that a dialog has said would start next."""
     outcomes: dict[str, bool] = field(default_factory=dict)
     """Whether each call succeeded, until its result has been checked."""
+    listed_heads: list[str] = field(default_factory=list)
+    """The first messages of the halted groups, when their listing was last checked."""
     trace: list[str] = field(default_factory=list)
     error: AssertionError | None = None
     """A failed check inside a task."""
@@ -117,18 +119,21 @@ class Operator:
             self.run_command: 3,
         }
         if not is_nested:
-            moves |= {self.work: 6, self.deploy: 2, self.enqueue_more: 2}
+            has_work = any(group.next or group.is_doomed for group in self.read().values())
+            moves |= {self.work: 12 if has_work else 0, self.deploy: 1, self.enqueue_more: 2}
             if self.lose_data:
                 moves[self.lose] = 2
         [move] = self.generator.choices(list(moves), list(moves.values()))
         move()
-        self.check_order(self.read())
+        state = self.read()
+        self.check_order(state)
+        self.check_listed(state)
 
     # The site and its workers -------------------------------------------------------------------
 
     def enqueue_chain(self, number: int) -> None:
         self.trace.append(f"enqueue order {number}")
-        self.broken |= {(step, number) for step in STEPS[:2] if self.generator.random() < 0.7}
+        self.broken |= {(step, number) for step in STEPS[:2] if self.generator.random() < 0.85}
         for step in STEPS:
             getattr(self.tasks, step).enqueue(number)
         self.tasks.remind_later(number)
@@ -155,7 +160,6 @@ class Operator:
             raise self.error
         if not self.running:
             self.check_results()
-            self.check_listed()
 
     def on_call(self, step: str, number: int, message_id: str) -> None:
         """Run as the body of each task."""
@@ -236,6 +240,8 @@ class Operator:
 
     def choose(self, clicks: list[Click]) -> Click:
         weights = WEIGHTS | {"purge": 8} if self.running else WEIGHTS
+        if not any(group.dead for group in clicks[-1].shown.values()):
+            weights = weights | {"skip": 20}  # If groups halt, only a skip makes a dead letter.
         [click] = self.generator.choices(clicks, [weights[c.form.name()] for c in clicks])
         return click
 
@@ -400,8 +406,12 @@ class Operator:
                 assert status == "SUCCESSFUL", f"2: a call succeeded, but its result is {status}"
         self.outcomes.clear()
 
-    def check_listed(self) -> None:
-        halted = sum(group.is_halted for group in self.read().values())
+    def check_listed(self, state: State) -> None:
+        heads = [group.queued[0] for group in state.values() if group.is_halted]
+        if heads == self.listed_heads:
+            return
+        self.listed_heads = heads
+        halted = len(heads)
         rows = get_page(self.client, admin_url("errors")).tables.get("errors", [])
         listed = sum(int(row["Halted"].text or 0) for row in rows)
         assert listed == halted, "4: Errors doesn't list a halted group"
