@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any, Self
 
-from django.db import Error, connections, transaction
+from django.db import Error, OperationalError, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.transaction import TransactionManagementError
 
@@ -147,23 +147,64 @@ def _manual_savepoint(
 ) -> Iterator[None]:
     """Like `_savepoint` with autocommit off, where the call may commit and so can't be atomic."""
     hook_count = len(connection.run_on_commit)
-    # Django only creates and restores SQLite's savepoints inside an atomic block.
-    with _unlogged(connection), transaction.atomic(connection.alias, savepoint=False):
+    # In SQLite, a savepoint can begin the transaction, and releasing that one would commit.
+    is_outermost = connection.vendor == "sqlite" and not connection.connection.in_transaction
+    with _manual_statements(connection):
         savepoint_id = connection.savepoint()
+    may_have_deadlocked = False
+
+    def watch(execute: Callable[..., Any], *arguments: Any) -> Any:
+        nonlocal may_have_deadlocked
+        try:
+            return execute(*arguments)
+        except OperationalError:
+            may_have_deadlocked = connection.vendor == "mysql"
+            raise
+
+    connection.execute_wrappers.append(watch)
     try:
         yield
     finally:
-        if not can_commit(connection):
+        connection.execute_wrappers.remove(watch)
+        is_intact = can_commit(connection)
+        if not is_intact and connection.connection is not None:
+            _roll_back_manually(connection, savepoint_id, hook_count)
+        if can_commit(connection) and not is_outermost:
+            was_there = _release_manually(connection, savepoint_id)
+            # Either the call has committed, or MySQL has rolled back the whole transaction.
+            if may_have_deadlocked and not was_there:
+                connection.needs_rollback = True
+        if not (is_intact and can_commit(connection)):
             on_rollback(connection.alias)
-            if connection.connection is not None:
-                _roll_back_manually(connection, savepoint_id, hook_count)
+
+
+def _release_manually(connection: BaseDatabaseWrapper, savepoint_id: Any) -> bool:
+    """Release a savepoint, or return False if its transaction has ended."""
+    with _manual_statements(connection):
+        # On PostgreSQL, the error would abort a new transaction that has the call's later writes.
+        guard_id = connection.savepoint() if connection.vendor == "postgresql" else None
+        try:
+            connection.savepoint_commit(savepoint_id)  # This releases the guard too.
+        except Error:
+            if guard_id:
+                connection.savepoint_rollback(guard_id)
+                connection.savepoint_commit(guard_id)
+            return False
+    return True
+
+
+@contextlib.contextmanager
+def _manual_statements(connection: BaseDatabaseWrapper) -> Iterator[None]:
+    """Allow savepoints with autocommit off. For SQLite, Django ignores them outside `atomic()`."""
+    with _unlogged(connection), transaction.atomic(connection.alias, savepoint=False):
+        yield
 
 
 def _roll_back_manually(
     connection: BaseDatabaseWrapper, savepoint_id: Any, hook_count: int
 ) -> None:
     try:
-        with _unlogged(connection), transaction.atomic(connection.alias, savepoint=False):
+        with _manual_statements(connection):
             connection.savepoint_rollback(savepoint_id)
     except Error:  # The savepoint is gone, and it isn't known whether the call has committed.
         connection.needs_rollback = True
