@@ -5,6 +5,8 @@ from __future__ import annotations
 from django.apps import AppConfig
 from django.utils.translation import gettext_lazy as _
 
+from groupqueue.common import naive_times
+
 
 class GroupQueueConfig(AppConfig):
     name = "groupqueue"
@@ -16,6 +18,7 @@ class GroupQueueConfig(AppConfig):
         from groupqueue.transport import django_test_hooks  # noqa: PLC0415
 
         django_test_hooks.install()
+        naive_times.follow_setting(conf.is_aware)
         if conf.task_backends():
             from groupqueue.tasks import running  # noqa: F401, PLC0415 - registers handlers
 

@@ -25,6 +25,7 @@ from groupqueue.core.retries import RetryPolicy
 from groupqueue.core.validators import format_duration
 from groupqueue.exceptions import ConfigurationError, GroupQueueError, ServerUnavailable
 from groupqueue.outbox.backlog import get_outbox_databases
+from groupqueue.outbox.routers import describe_refusal
 from groupqueue.transport import django_test_hooks, embedded, urls
 
 TAG = "groupqueue"
@@ -156,7 +157,7 @@ def check_outbox_schema(**_kwargs: Any) -> Messages:
 
 @checks.register(TAG)
 def check_outbox_databases(**_kwargs: Any) -> Messages:
-    """Check that outbox and inbox databases are supported (E010) and wait for locks (W015)."""
+    """Check that outbox databases are supported (E010), wait for locks and can be migrated."""
     try:
         aliases = {alias for queue in _get_configs() for alias in get_outbox_databases(queue.name)}
     except ConfigurationError:  # See E008.
@@ -172,6 +173,10 @@ def check_outbox_databases(**_kwargs: Any) -> Messages:
         for alias in sorted(aliases)
         if alias in db.connections and _defers_write_lock(db.connections[alias])
     ]
+    for alias in sorted(aliases):
+        if alias in db.connections and (refusal := describe_refusal(alias)):
+            problem, fix = refusal
+            warnings.append(checks.Warning(problem, hint=fix, id=f"{TAG}.W020"))
     return warnings + [
         checks.Error(
             f"database {alias!r} uses {db.connections[alias].display_name}, which the outbox and"

@@ -27,7 +27,7 @@ from groupqueue.core.identifiers import get_timestamp_ms, new_id
 from groupqueue.core.messages import Envelope, EnvelopeOptions
 from groupqueue.database.connection_recovery import discard_if_broken
 from groupqueue.database.query_timeouts import query_timeout
-from groupqueue.outbox import cleanup_after_tests, sql
+from groupqueue.outbox import cleanup_after_tests, routers, sql
 from groupqueue.outbox.models import DatabaseName, OutgoingMessage
 
 MAX_BATCH_ROWS = 500
@@ -95,10 +95,13 @@ def write(using: str, queue: str, envelopes: Sequence[Envelope]) -> None:
 def retry_write(using: str, queue: str, envelopes: Sequence[Envelope], error: Error) -> None:
     """Repeat a failed write if a new connection could help, or else raise its error."""
     if classify(error) is ErrorKind.MISSING_SCHEMA:
-        error.args = (
-            f"{error}\nDatabase {using!r} has no outbox yet. Run `manage.py migrate`. If a"
-            f" migration publishes or enqueues, add {LAST_MIGRATION} to its dependencies.",
+        advice = (
+            f"Database {using!r} has no outbox yet. Run `manage.py migrate`. If a migration"
+            f" publishes or enqueues, add {LAST_MIGRATION} to its dependencies."
         )
+        if refusal := routers.describe_refusal(using):
+            advice = "There is no outbox, because {}. {}".format(*refusal)
+        error.args = (f"{error}\n{advice}",)
     was_closed = discard_if_broken(using, error)
     if not was_closed:
         raise error

@@ -1,0 +1,36 @@
+"""Find a database router that keeps the outbox's tables out of a database that needs them."""
+
+from __future__ import annotations
+
+from django.apps import apps
+from django.db import router
+
+APP_LABEL = "groupqueue_outbox"
+
+
+def describe_refusal(using: str) -> tuple[str, str] | None:
+    """Return the problem and its fix, or None if `migrate` may create the tables."""
+    if not apps.is_installed("groupqueue.outbox"):
+        return None
+    model = apps.get_model(APP_LABEL, "OutgoingMessage")
+    for candidate in router.routers:  # As in Django, the first router with an opinion decides.
+        allow_migrate = getattr(candidate, "allow_migrate", None)
+        if allow_migrate is None:
+            continue
+        is_allowed = allow_migrate(using, APP_LABEL, model_name=model._meta.model_name, model=model)
+        if is_allowed is None:
+            continue
+        return None if is_allowed else _describe(candidate, using)
+    return None
+
+
+def _describe(refusing_router: object, using: str) -> tuple[str, str]:
+    name = f"{type(refusing_router).__module__}.{type(refusing_router).__qualname__}"
+    problem = f"the router {name} keeps `migrate` from creating the outbox in database {using!r}"
+    fix = (
+        f"Make its allow_migrate() return True for the app {APP_LABEL!r} there, because a message"
+        " is only saved with the transactions of the database that has the outbox. If your"
+        " transactions use another database, name that one in the queue's OUTBOX setting, in the"
+        " DATABASE option of TASKS, and in the `using` argument of publish()."
+    )
+    return problem, fix
