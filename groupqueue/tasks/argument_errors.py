@@ -15,6 +15,7 @@ CONVERSION_ERRORS = (TypeError, ValueError, RecursionError)
 
 # Classes are matched by package and name, to avoid importing them. The most specific base is used.
 _HINTS = {
+    ("_io", "_IOBase"): "pass its contents as text or base64, or save it and pass the file's name",
     ("builtins", "bytes"): "pass bytes that aren't UTF-8 as base64 text",
     ("builtins", "frozenset"): "pass a list instead of a set",
     ("builtins", "set"): "pass a list instead of a set",

@@ -1,6 +1,7 @@
 """Tests that UUIDs, decimals, dates and times reach a task with their types."""
 
 import enum
+import io
 import json
 from collections import UserString
 from dataclasses import make_dataclass
@@ -185,6 +186,8 @@ def test_other_values_are_rejected_with_the_fix(define):
         (Decimal("NaN"), ValueError, "NaN"),
         ({(1, 2): 3}, TypeError, "dict's key.*tuple"),
         (SimpleLazyObject(User), TypeError, "User; pass its primary key"),
+        (io.BytesIO(b"one\ntwo"), TypeError, "BytesIO; pass its contents"),
+        (io.StringIO("one"), TypeError, "StringIO; pass its contents"),
         (User.objects.all(), TypeError, "QuerySet; pass a list"),
         ({"a": enum.Enum("Plain", ["A"]).A}, TypeError, r"Plain; pass its \.value"),
         (Path("a"), TypeError, r"Path; pass str\(\)"),
