@@ -6,10 +6,10 @@ import functools
 import logging
 import os
 import sys
+from importlib import import_module
 from typing import Any
 
 from django.apps import apps
-from django.utils.module_loading import import_string
 
 from groupqueue.core.exception_chains import get_message
 from groupqueue.exceptions import UnknownTask
@@ -24,17 +24,22 @@ _DECLARATION_HINT = (
     "@task must be the outermost decorator of a module-level function in an installed app, and the"
     " task must not be assigned to a different name"
 )
+_MOVE_HINT = (
+    'If it has moved, see "Moving a task" in the manual (docs/how-to/tasks.md#moving-a-task)'
+)
 
 
 def load_task(path: str) -> Task[..., Any]:
     """Import a task from an untrusted dotted path, or raise UnknownTask."""
-    module = path.rpartition(".")[0]
+    module, _dot, name = path.rpartition(".")
     if module not in sys.modules and not _is_in_project(module):
-        raise _not_found(path, f"{path!r} is not in an installed app or in the settings package")
+        text = f"{path!r} is not in an installed app or in the settings package"
+        raise _not_found(path, text)
     try:
         if module not in sys.modules:
             import_or_unregister(module)
-        task = import_string(path)
+        # import_string() may import the whole path, which the check above doesn't cover.
+        task = getattr(import_module(module), name)
     except (Exception, SystemExit) as error:
         text = f"the task {path!r} cannot be imported: {get_message(error)}"
         lacks_name = module in sys.modules  # The module was imported, so the name is missing.
@@ -73,7 +78,7 @@ def _not_found(path: str, text: str) -> UnknownTask:
     """Return the error for a path without a task, and mark it if the task may have been deleted."""
     if task_registry.is_declared(path):
         return UnknownTask(f"{text}: {_DECLARATION_HINT}")
-    error = UnknownTask(text)
+    error = UnknownTask(f"{text}. {_MOVE_HINT}")
     error._absent_path = path  # Lets the worker drop the ticks of a deleted task's schedule.
     return error
 

@@ -9,6 +9,8 @@ import logging
 import sys
 import time
 from collections.abc import Iterator
+from pathlib import Path
+from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -18,7 +20,7 @@ from django.db import transaction
 from groupqueue import Outgoing, get_queue, publish, publish_many
 from groupqueue.core.keys import shard_prefix
 from groupqueue.exceptions import UnknownQueue, UnknownTask
-from groupqueue.tasks import DummyBackend, GroupQueueBackend, compat, task
+from groupqueue.tasks import DummyBackend, GroupQueueBackend, compat, loading, task
 from groupqueue.tasks.compat import InvalidTask, TaskResultDoesNotExist, task_backends
 from groupqueue.testing import arun_until_empty, capture_published, run_until_empty
 from support.keys import ShardKeys
@@ -342,15 +344,25 @@ async def test_tasks_can_be_enqueued_and_their_results_read_asynchronously() -> 
     assert (result.status, result.return_value) == ("SUCCESSFUL", "parcel 17")
 
 
-def test_modules_outside_the_project_are_not_imported() -> None:
-    payload = {"task": "antigravity.fly", "using": {"backend": "default"}}
+@pytest.mark.parametrize("path", ["library.script.run", "library.script"])
+def test_modules_outside_the_project_are_not_imported(
+    path: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    library = ModuleType("library")
+    library.__path__ = [str(tmp_path)]
+    monkeypatch.setitem(sys.modules, "library", library)
+    marker = tmp_path / "imported"
+    (tmp_path / "script.py").write_text(f"open({str(marker)!r}, 'w').close()")
+    # Since Django 6.2, import_string() first tries to import the whole path.
+    monkeypatch.setattr(loading, "import_string", importlib.import_module, raising=False)
+    payload = {"task": path, "using": {"backend": "default"}}
     publish("django.tasks", payload, group="g")
 
     [failure] = run_until_empty(raise_errors=False).failures
 
     assert isinstance(failure.error, UnknownTask)
-    assert "'antigravity.fly'" in str(failure.error)
-    assert "antigravity" not in sys.modules
+    assert repr(path) in str(failure.error)
+    assert not marker.exists()
 
 
 def test_undecorated_function_is_not_run_and_has_no_result() -> None:

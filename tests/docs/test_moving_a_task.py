@@ -1,0 +1,50 @@
+"""Follow the recipe for moving a task, while its calls are waiting."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from support.servers import Server
+from tests.docs.project import Project
+from tests.markdown import DOCS, Block, blocks, section
+
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("default_client")]
+
+OLD_TASKS = """# store/tasks.py
+from groupqueue.tasks import task
+
+@task(concurrency=2)
+def export(report_id): ...
+"""
+RUN = """
+from groupqueue.testing import run_until_empty
+result = run_until_empty(raise_errors=False, advance_parked={advance})
+print(result.processed, *(failure.error for failure in result.failures))
+"""
+
+
+def test_waiting_calls_run_after_their_app_is_renamed(
+    project: Project, default_server: Server
+) -> None:
+    project.create(CONNECTION=default_server.url)
+    (project.directory / "store").mkdir()
+    settings = "# mysite/settings.py, at the end\n"
+    tasks = 'TASKS = {"default": {"BACKEND": "groupqueue.tasks.GroupQueueBackend"}}\n'
+    project.write(Block("python", OLD_TASKS))
+    project.write(Block("python", f'{settings}{tasks}INSTALLED_APPS.append("store")\n'))
+    old_id = project.shell("from store.tasks import export; print(export.enqueue(1).id)").strip()
+
+    alias, loader, moved = blocks(section(DOCS / "how-to" / "tasks.md", "Moving a task"), "python")
+    project.write(Block("python", f'{settings}INSTALLED_APPS.remove("store")\n'), alias, moved)
+    assert "tasks.md#moving-a-task" in project.shell(RUN.format(advance="False"))
+    project.write(loader)
+    project.shell("from shop.tasks import export; export.enqueue(2)")
+
+    command = "django-admin group_queues groups --json --settings mysite.settings"
+    groups = {row["group"] for row in json.loads(project.run(command))["groups"]}
+    assert groups == {"groupqueue:concurrency:store.tasks.export"}
+    assert project.shell(RUN.format(advance="True")).split() == ["2"]
+    status = f"from shop.tasks import export; print(export.get_result({old_id!r}).status)"
+    assert project.shell(status).strip() == "SUCCESSFUL"
