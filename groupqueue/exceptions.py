@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from groupqueue.common.compat import accept_old_names
 from groupqueue.common.durations import DURATION_HINT, Duration, to_seconds
+from groupqueue.common.naive_times import to_aware
 
 if TYPE_CHECKING:
     from groupqueue.core.messages import Lease
@@ -344,23 +345,26 @@ class Snooze(GroupQueueError):
     """Raise in a handler to postpone the message without using up an attempt.
 
     Args:
-        until: Seconds from now, a timedelta, a string such as `"15m"` or an aware datetime.
+        until: Seconds from now, a timedelta, a string such as `"15m"` or a datetime.
 
     Attributes:
         delay_seconds: The delay in seconds.
 
     Raises:
-        InvalidArgument: If the datetime is naive, or the delay is negative or more than a billion
-            seconds.
+        InvalidArgument: If the datetime is naive although USE_TZ is enabled, or the delay is
+            negative or more than a billion seconds.
     """
 
     delay_seconds: float = 1.0
 
     def __init__(self, until: Duration | datetime.datetime) -> None:
         if isinstance(until, datetime.datetime):
-            if until.tzinfo is None:
-                raise InvalidArgument(f"Snooze requires an aware datetime, got {until!r}")
-            until = max(0.0, (until - datetime.datetime.now(tz=datetime.UTC)).total_seconds())
+            due = to_aware(until)
+            if due is None:
+                raise InvalidArgument(
+                    f"Snooze requires an aware datetime when USE_TZ is enabled, got {until!r}"
+                )
+            until = max(0.0, (due - datetime.datetime.now(tz=datetime.UTC)).total_seconds())
         self.delay_seconds = _validate_delay("Snooze", until)
         super().__init__(f"snoozed for {self.delay_seconds:g} seconds")
 

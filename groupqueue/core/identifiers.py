@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
+from typing import cast
+from uuid import UUID
 
 from uuid_utils import reseed_rng, uuid7
 
 _MARK_LENGTH = 8
+_DASHED_UUID = re.compile(r"[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 
 _seeded_pid = 0
 
@@ -24,6 +28,21 @@ def new_id() -> str:
         # may be the one that inherited the parent's, so reseeding once wouldn't be enough.
         reseed_rng()
     return uuid7().hex
+
+
+def normalize_id(identifier: str | UUID) -> str:
+    """Return an id as it is stored, given a UUID or its text. Return anything else unchanged."""
+    if isinstance(identifier, UUID):
+        return identifier.hex
+    if isinstance(identifier, str) and _DASHED_UUID.fullmatch(identifier):
+        return identifier.replace("-", "").lower()
+    return identifier
+
+
+def normalize_message(group: str | UUID, message_id: str | UUID) -> tuple[str, str]:
+    """Return a message's group and id. Only an ungrouped message's group is an id too."""
+    normalized = normalize_id(message_id)
+    return normalized if normalize_id(group) == normalized else cast(str, group), normalized
 
 
 def derive_id(timestamp_ms: int, *names: str) -> str:

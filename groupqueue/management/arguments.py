@@ -15,6 +15,7 @@ from django.utils.dateparse import parse_date, parse_datetime
 from groupqueue.common.compat import RENAMES, describe_conflict, get_old_name
 from groupqueue.common.durations import parse_duration
 from groupqueue.core.calls.inspection import MAX_GROUPS_LISTED_PER_CALL
+from groupqueue.core.identifiers import normalize_id, normalize_message
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.rate_limits import parse_rate
@@ -151,6 +152,16 @@ def reject_empty_values(options: Options) -> None:
             raise CommandError(
                 f"argument {name.replace('_', '-')}: must not be empty", returncode=EXIT_USAGE
             )
+
+
+def normalize_ids(options: Options) -> None:
+    """Accept ids in the form that a `UUIDField` gives them."""
+    if options.get("id"):
+        group, options["id"] = normalize_message(options.get("group") or "", options["id"])
+        if group:
+            options["group"] = group
+    if options.get("ids"):
+        options["ids"] = list(map(normalize_id, options["ids"]))
 
 
 def add_old_options(parser: CommandParser) -> None:

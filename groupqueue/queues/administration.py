@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from uuid import UUID
+
 from groupqueue.core import calls
+from groupqueue.core.identifiers import normalize_id
 from groupqueue.core.operations.audit_log import Action, read_actions, record_action
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobView, read_jobs, submit_job
 from groupqueue.core.operations.groups import resume_topic
@@ -143,7 +146,7 @@ class AdministrationMixin(BaseQueue):
         """Async version of `jobs`."""
         return (await self.arun(self._on_first_shard(read_jobs))).jobs
 
-    def stop_job(self, job_id: str) -> bool:
+    def stop_job(self, job_id: str | UUID) -> bool:
         """Stop a bulk job. Completed work is not undone.
 
         Args:
@@ -152,11 +155,13 @@ class AdministrationMixin(BaseQueue):
         Returns:
             False if the job had already finished, otherwise True.
         """
-        return self.run(self._on_first_shard(calls.operations.stop_job, job_id))
+        return self.run(self._on_first_shard(calls.operations.stop_job, normalize_id(job_id)))
 
-    async def astop_job(self, job_id: str) -> bool:
+    async def astop_job(self, job_id: str | UUID) -> bool:
         """Async version of `stop_job`."""
-        return await self.arun(self._on_first_shard(calls.operations.stop_job, job_id))
+        return await self.arun(
+            self._on_first_shard(calls.operations.stop_job, normalize_id(job_id))
+        )
 
     def check_integrity(self, *, limit: int = 1000) -> IntegrityReport:
         """Check the integrity of the queue's data without changing it.

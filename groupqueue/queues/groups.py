@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from uuid import UUID
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
+from groupqueue.core.identifiers import normalize_message
 from groupqueue.core.inspection.explanations import Explanation, explain_group
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.message_validation import priority_to_tier, validate_group
@@ -113,7 +115,7 @@ class GroupsMixin(BaseQueue):
         """Async version of `retry`."""
         return await self.arun(self._on_group_shard(calls.operations.retry, group))
 
-    def skip(self, group: str, message_id: str) -> str:
+    def skip(self, group: str, message_id: str | UUID) -> str:
         """Move a group's first message to the dead letters so that the group can continue.
 
         Args:
@@ -124,11 +126,11 @@ class GroupsMixin(BaseQueue):
             "ok" if the message was skipped, "leased" if a worker holds it, or "moved" if it is not
             the group's first message.
         """
-        return self.run(self._on_group_shard(calls.dead_letters.skip, group, message_id))
+        return self.run(self._skip(group, message_id))
 
-    async def askip(self, group: str, message_id: str) -> str:
+    async def askip(self, group: str, message_id: str | UUID) -> str:
         """Async version of `skip`."""
-        return await self.arun(self._on_group_shard(calls.dead_letters.skip, group, message_id))
+        return await self.arun(self._skip(group, message_id))
 
     def set_tier(self, group: str, tier: int) -> bool:
         """Move a group and its backlog to another priority tier until the group has drained.
@@ -208,6 +210,9 @@ class GroupsMixin(BaseQueue):
     async def apurge(self, group: str, *, cutoff: str | None = None) -> int:
         """Async version of `purge`."""
         return await self.arun(self._on_group_shard(purge_group, group, cutoff))
+
+    def _skip(self, group: str, message_id: str | UUID) -> Flow[str]:
+        return self._on_group_shard(calls.dead_letters.skip, *normalize_message(group, message_id))
 
     def _set_rate(self, rate: str | None, group: str | None) -> Flow[str]:
         argument = ""

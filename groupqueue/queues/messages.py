@@ -5,12 +5,14 @@ from __future__ import annotations
 import datetime
 from collections.abc import Callable, Sequence
 from functools import partial
+from uuid import UUID
 
 from groupqueue import conf
 from groupqueue.common.durations import Duration
 from groupqueue.common.sync_calls import call_sync
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
+from groupqueue.core.identifiers import normalize_id, normalize_message
 from groupqueue.core.inspection.cross_shard_pagination import read_scheduled
 from groupqueue.core.inspection.inactive_message_finder import Matches, Query, look_up
 from groupqueue.core.inspection.message_status import MessageStatus, read_statuses
@@ -68,7 +70,7 @@ class MessagesMixin(BaseQueue):
         """Async version of `scheduled`."""
         return await self.arun(self._read_scheduled(start, limit))
 
-    def cancel(self, message_id: str) -> bool:
+    def cancel(self, message_id: str | UUID) -> bool:
         """Cancel a scheduled message.
 
         Args:
@@ -82,15 +84,15 @@ class MessagesMixin(BaseQueue):
                 are ahead of it in its group, or if the caller's transaction has yet to commit it.
             ServerUnavailable: If the message is in the outbox and can't be sent. Call it again.
         """
-        return self._change_scheduled(message_id, partial(self._cancel, message_id))
+        return self._change_scheduled(message_id, self._cancel)
 
-    async def acancel(self, message_id: str) -> bool:
+    async def acancel(self, message_id: str | UUID) -> bool:
         """Async version of `cancel`."""
-        return await self._achange_scheduled(message_id, partial(self._cancel, message_id))
+        return await self._achange_scheduled(message_id, self._cancel)
 
     def reschedule(
         self,
-        message_id: str,
+        message_id: str | UUID,
         *,
         delay: Duration | None = None,
         eta: datetime.datetime | None = None,
@@ -110,17 +112,17 @@ class MessagesMixin(BaseQueue):
             InvalidArgument: If the caller's transaction has yet to commit the message.
             ServerUnavailable: If the message is in the outbox and can't be sent. Call it again.
         """
-        return self._change_scheduled(message_id, partial(self._reschedule, message_id, delay, eta))
+        return self._change_scheduled(message_id, partial(self._reschedule, delay=delay, eta=eta))
 
     async def areschedule(
         self,
-        message_id: str,
+        message_id: str | UUID,
         *,
         delay: Duration | None = None,
         eta: datetime.datetime | None = None,
     ) -> bool:
         """Async version of `reschedule`."""
-        change = partial(self._reschedule, message_id, delay, eta)
+        change = partial(self._reschedule, delay=delay, eta=eta)
         return await self._achange_scheduled(message_id, change)
 
     def history(self, group: str, *, limit: int = 20) -> History:
@@ -142,7 +144,7 @@ class MessagesMixin(BaseQueue):
         """Async version of `history`."""
         return (await self.arun(self._read_history(group, limit))).history
 
-    def message_status(self, group: str, message_id: str) -> MessageStatus:
+    def message_status(self, group: str, message_id: str | UUID) -> MessageStatus:
         """Look up the status of a message, for example after resuming its group.
 
         Args:
@@ -162,11 +164,13 @@ class MessagesMixin(BaseQueue):
         """
         return self.message_statuses([(group, message_id)])[0]
 
-    async def amessage_status(self, group: str, message_id: str) -> MessageStatus:
+    async def amessage_status(self, group: str, message_id: str | UUID) -> MessageStatus:
         """Async version of `message_status`."""
         return (await self.amessage_statuses([(group, message_id)]))[0]
 
-    def message_statuses(self, messages: Sequence[tuple[str, str]]) -> tuple[MessageStatus, ...]:
+    def message_statuses(
+        self, messages: Sequence[tuple[str, str | UUID]]
+    ) -> tuple[MessageStatus, ...]:
         """Look up the status of several messages. See `message_status`.
 
         Args:
@@ -175,35 +179,42 @@ class MessagesMixin(BaseQueue):
         Returns:
             The statuses, in the same order.
         """
-        statuses = self.run(self._read_statuses(messages))
+        pairs = [normalize_message(*message) for message in messages]
+        statuses = self.run(self._read_statuses(pairs))
         if get_outbox_databases(self.name):
-            statuses = self._check_outbox(messages, statuses)
+            statuses = self._check_outbox(pairs, statuses)
         return tuple(statuses)
 
     async def amessage_statuses(
-        self, messages: Sequence[tuple[str, str]]
+        self, messages: Sequence[tuple[str, str | UUID]]
     ) -> tuple[MessageStatus, ...]:
         """Async version of `message_statuses`."""
-        statuses = await self.arun(self._read_statuses(messages))
+        pairs = [normalize_message(*message) for message in messages]
+        statuses = await self.arun(self._read_statuses(pairs))
         if get_outbox_databases(self.name):
-            statuses = await call_sync(self._check_outbox, messages, statuses)
+            statuses = await call_sync(self._check_outbox, pairs, statuses)
         return tuple(statuses)
 
-    def _change_scheduled(self, message_id: str, change: Callable[[], Flow[bool]]) -> bool:
-        if self.run(change()):
+    def _change_scheduled(self, given_id: str | UUID, change: Callable[[str], Flow[bool]]) -> bool:
+        message_id = normalize_id(given_id)
+        if self.run(change(message_id)):
             return True
-        return retry_if_unsent(self.name, message_id, lambda: self.run(change()))
+        return retry_if_unsent(self.name, message_id, lambda: self.run(change(message_id)))
 
-    async def _achange_scheduled(self, message_id: str, change: Callable[[], Flow[bool]]) -> bool:
-        if await self.arun(change()):
+    async def _achange_scheduled(
+        self, given_id: str | UUID, change: Callable[[str], Flow[bool]]
+    ) -> bool:
+        message_id = normalize_id(given_id)
+        if await self.arun(change(message_id)):
             return True
-        return await call_sync(retry_if_unsent, self.name, message_id, lambda: self.run(change()))
+        return await call_sync(
+            retry_if_unsent, self.name, message_id, lambda: self.run(change(message_id))
+        )
 
     def _check_outbox(
-        self, messages: Sequence[tuple[str, str]], statuses: list[MessageStatus]
+        self, pairs: Sequence[tuple[str, str]], statuses: list[MessageStatus]
     ) -> list[MessageStatus]:
         """Correct the statuses of the messages that only seemed gone because they were unsent."""
-        pairs = [(group, message_id) for group, message_id in messages]  # Lists aren't hashable.
         by_pair = dict(zip(pairs, statuses, strict=True))
         gone = [pair for pair, status in by_pair.items() if status.state == "gone"]
         if not gone:

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from functools import partial
+from uuid import UUID
+
 from groupqueue.core.calls import Flow
+from groupqueue.core.identifiers import normalize_id
 from groupqueue.core.inspection.cross_shard_pagination import read_held
 from groupqueue.core.inspection.error_summary import ErrorOverview, read_errors
 from groupqueue.core.inspection.group_ranking import Order, RankedGroups, rank_groups
@@ -158,7 +162,7 @@ class OverviewMixin(BaseQueue):
         """Async version of `errors`."""
         return (await self.arun(read_errors(self.shards, self._skipped))).overview
 
-    def find(self, text: str, *, limit: int = 20, max_calls: int = 8) -> SearchResult:
+    def find(self, text: str | UUID, *, limit: int = 20, max_calls: int = 8) -> SearchResult:
         """Search for groups by name and for messages by id.
 
         Args:
@@ -176,7 +180,7 @@ class OverviewMixin(BaseQueue):
         """
         return self.run(self._find(text, limit, max_calls))
 
-    async def afind(self, text: str, *, limit: int = 20, max_calls: int = 8) -> SearchResult:
+    async def afind(self, text: str | UUID, *, limit: int = 20, max_calls: int = 8) -> SearchResult:
         """Async version of `find`."""
         return await self.arun(self._find(text, limit, max_calls))
 
@@ -203,6 +207,18 @@ class OverviewMixin(BaseQueue):
         )
         return [group for page in pages for group in page]
 
-    def _find(self, text: str, limit: int, max_calls: int) -> Flow[SearchResult]:
-        text, limit = validate_group(text), validate_page_size(limit)
-        return find_in_queue(self.shards, text, limit, max_calls, self._skipped, sizes=LONG_PAGES)
+    def _find(self, text: str | UUID, limit: int, max_calls: int) -> Flow[SearchResult]:
+        text = validate_group(str(text) if isinstance(text, UUID) else text)
+        search = partial(
+            find_in_queue,
+            self.shards,
+            limit=validate_page_size(limit),
+            max_calls=max_calls,
+            skipped=self._skipped,
+            sizes=LONG_PAGES,
+        )
+        result = yield from search(text)
+        # A UUID with dashes is either part of a group's name, or a message's id.
+        if not result.groups and normalize_id(text) != text:
+            return (yield from search(normalize_id(text)))
+        return result

@@ -5,10 +5,12 @@ They aren't methods, so that they can't clash with those that Django adds to its
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
+from uuid import UUID
 
 from groupqueue import conf
 from groupqueue.common.sync_calls import call_sync
+from groupqueue.core.identifiers import normalize_id
 from groupqueue.core.task_results import Progress
 from groupqueue.core.validators import validate_string
 from groupqueue.publishing import sending
@@ -21,7 +23,7 @@ from groupqueue.tasks.lookup import read_task
 from groupqueue.tasks.routing import get_message_group
 
 
-def get_progress(result: TaskResult[..., Any] | str) -> Progress | None:
+def get_progress(result: TaskResult[..., Any] | str | UUID) -> Progress | None:
     """Read the progress that a task last reported, even if the task has ended.
 
     Args:
@@ -43,12 +45,12 @@ def get_progress(result: TaskResult[..., Any] | str) -> Progress | None:
     return None
 
 
-async def aget_progress(result: TaskResult[..., Any] | str) -> Progress | None:
+async def aget_progress(result: TaskResult[..., Any] | str | UUID) -> Progress | None:
     """Async version of `get_progress`."""
     return await call_sync(get_progress, result)
 
 
-def cancel(result: TaskResult[..., Any] | str) -> bool:
+def cancel(result: TaskResult[..., Any] | str | UUID) -> bool:
     """Cancel a task. One that a worker has claimed is only asked to stop.
 
     A cancelled task has the status FAILED, and its last error is `TaskCancelled`. Rolling back the
@@ -83,7 +85,7 @@ def cancel(result: TaskResult[..., Any] | str) -> bool:
     return False
 
 
-async def acancel(result: TaskResult[..., Any] | str) -> bool:
+async def acancel(result: TaskResult[..., Any] | str | UUID) -> bool:
     """Async version of `cancel`."""
     return await call_sync(cancel, result)
 
@@ -101,10 +103,10 @@ def _cancel_in_queue(queue: str, result_id: str, group: str) -> CancelStatus:
     return cancel_message(get_queue(queue), task.id, group, is_task=True)
 
 
-def _get_id_and_queues(result: TaskResult[..., Any] | str) -> tuple[str, list[str]]:
+def _get_id_and_queues(result: TaskResult[..., Any] | str | UUID) -> tuple[str, list[str]]:
     """Return a task's id, and the names of the queues that may have the task."""
     # Django and the backport have different TaskResult classes.
-    if not isinstance(result, str) and hasattr(result, "task"):
+    if not isinstance(result, str | UUID) and hasattr(result, "task"):
         if isinstance(task_backends[result.task.backend], GroupQueueBackend):
             return result.id, [result.task.queue_name]
         return result.id, []
@@ -112,4 +114,5 @@ def _get_id_and_queues(result: TaskResult[..., Any] | str) -> tuple[str, list[st
     for backend in task_backends.all():
         if isinstance(backend, GroupQueueBackend):
             queues.update(backend.queues or conf.configured_queues())  # Empty QUEUES allows all.
-    return validate_string("result", result), sorted(queues)
+    result_id = normalize_id(cast("str | UUID", result))
+    return validate_string("result", result_id), sorted(queues)

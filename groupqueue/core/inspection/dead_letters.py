@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from groupqueue.common.compat import accept_old_names
+from groupqueue.common.naive_times import to_aware
 from groupqueue.core.codec import Codec
 from groupqueue.core.inspection.dead_letter_ids import (
     NO_ENTRY,
@@ -121,7 +122,7 @@ def validate_filter_type(selection: object, filter_class: type) -> None:
 
 
 def validate_filter_fields(selection: object) -> None:
-    """Raise InvalidArgument if a filter has an invalid field."""
+    """Raise InvalidArgument if a filter has an invalid field, and make its datetimes aware."""
     for name in ("group", "topic", "reason", "error", "error_kind", "origin", "cutoff"):
         value = getattr(selection, name, None)
         if value is not None:
@@ -130,8 +131,10 @@ def validate_filter_fields(selection: object) -> None:
             raise InvalidArgument("error must not be empty; omit it to match any error")
     for name in ("since", "until"):
         value = getattr(selection, name)
-        if value is not None and getattr(value, "tzinfo", None) is None:
+        aware = to_aware(value)
+        if value is not None and aware is None:
             raise InvalidArgument(f"{name} must be an aware datetime, got {value!r}")
+        object.__setattr__(selection, name, aware)  # The filters are frozen.
 
 
 @accept_old_names
@@ -145,8 +148,8 @@ class DeadLetterFilter:
         topic: Exact topic, or a task's dotted path.
         reason: Exact reason, such as "max_attempts".
         error: Case-insensitive substring of the error message.
-        since: Match messages dead-lettered at or after this aware datetime.
-        until: Match messages dead-lettered before this aware datetime.
+        since: Match messages dead-lettered at or after this datetime.
+        until: Match messages dead-lettered before this datetime.
         cutoff: A cutoff from `Queue.newest_entries()`. Excludes later dead letters.
         origin: Exact class and location of the error, as in `DeadLetter.origin`. A class alone,
             such as "KeyError", matches errors whose location is unknown, and an empty string
@@ -155,7 +158,8 @@ class DeadLetterFilter:
             replaced by `#`.
 
     Raises:
-        InvalidArgument: If a field has the wrong type, `error` is blank or a datetime is naive.
+        InvalidArgument: If a field has the wrong type, `error` is blank, or a datetime is naive
+            although USE_TZ is enabled.
 
     Example::
 

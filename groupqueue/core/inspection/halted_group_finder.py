@@ -41,11 +41,12 @@ class HaltFilter:
         reason: Exact reason for the halt, such as "max_attempts".
         topic: Topic of the failed message, or a task's dotted path. If `error_kind` or `origin` is
             also given, it is compared with `ErrorKind.topic` and `ErrorKind.name`.
-        since: Match groups halted at or after this aware datetime.
-        until: Match groups halted before this aware datetime.
+        since: Match groups halted at or after this datetime.
+        until: Match groups halted before this datetime.
 
     Raises:
-        InvalidArgument: If a field has the wrong type, `error` is blank or a datetime is naive.
+        InvalidArgument: If a field has the wrong type, `error` is blank, or a datetime is naive
+            although USE_TZ is enabled.
     """
 
     error: str | None = None

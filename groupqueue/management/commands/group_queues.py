@@ -137,6 +137,7 @@ class Command(BaseCommand):
         arguments.rename_old_options(options)
         arguments.reject_double_dash_values(options)
         arguments.reject_empty_values(options)
+        arguments.normalize_ids(options)
         options["verb"] = verb
         with contextlib.redirect_stdout(sys.stderr):  # A print() must not corrupt the output.
             discover()

@@ -13,6 +13,7 @@ from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.conf import get_config
 from groupqueue.core import json_output
 from groupqueue.core.display_names import TASK_TOPICS, abbreviate_ungrouped
+from groupqueue.core.identifiers import normalize_id
 from groupqueue.core.inspection.explanations import Explanation, is_halted_by_later_message
 from groupqueue.core.inspection.inactive_message_finder import Query
 from groupqueue.core.inspection.stored_messages import MessagePage, StoredMessage
@@ -78,6 +79,12 @@ EXPLAIN = Subcommand(
 
 def _expand_short_id(queue: Queue, name: str) -> str:
     """Return the group that other subcommands print as "…1234abcd", or else the name itself."""
+    message_id = normalize_id(name)
+    if message_id != name:  # An ungrouped message's group is its id, without dashes.
+        is_ungrouped = (
+            queue.explain(name).state == "empty" and queue.explain(message_id).group.depth
+        )
+        return message_id if is_ungrouped else name
     match = re.fullmatch(r"…?([0-9a-f]{8})", name)
     if not match or queue.explain(name).state != "empty":  # A group may really have this name.
         return name

@@ -11,6 +11,7 @@ from groupqueue.common.command_lines import format_command_line
 from groupqueue.common.compat import with_old_keys
 from groupqueue.common.time_formats import format_time
 from groupqueue.core import json_output
+from groupqueue.core.identifiers import normalize_id
 from groupqueue.core.inspection.dead_letter_errors import DeadLetterSummary, summarize_dead_letters
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.inspection.error_summary import (
@@ -58,7 +59,7 @@ def find(queue: Queue, options: Options) -> Output:
     text, limit = strip_ellipsis(options["text"]), options["limit"]
     related = find_related(queue, Query(text, limit, is_search=True, max_calls=MAX_LOOKUP_CALLS))
     result, topics = queue.find(text, limit=limit), find_topics(queue.name, text)
-    is_found = text in related.ids or any(location.id == text for location in result.messages)
+    is_found = normalize_id(text) in {*related.ids, *(location.id for location in result.messages)}
     details = None if is_found else find_by_id(queue.partial(), text)
     fields = ("id", "group", "name", "state")
     message = {name: getattr(details, name) for name in fields} if details else None

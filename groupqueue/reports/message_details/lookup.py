@@ -30,7 +30,7 @@ from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
-from groupqueue.core.identifiers import get_timestamp_ms
+from groupqueue.core.identifiers import get_timestamp_ms, normalize_id, normalize_message
 from groupqueue.core.inspection.dead_letter_ids import split_entry
 from groupqueue.core.inspection.dead_letter_reader import read_newest
 from groupqueue.core.inspection.dead_letters import DeadLetter, DeadLetterFilter
@@ -86,6 +86,7 @@ def find_message(
     Raises:
         InvalidArgument: If the id or the entry id is malformed.
     """
+    group, message_id = normalize_message(group, message_id)
     has_only_entry = entry and not message_id
     if not has_only_entry and not _ID.fullmatch(message_id):
         text = _("A message id has 32 hex digits, got %r. Search for a partial id instead.")
@@ -108,7 +109,7 @@ def strip_ellipsis(text: str) -> str:
 
 def find_by_id(queue: PartialQueue, text: str) -> MessageDetails | None:
     """Look up a search text as a full message id. Return None if nothing is known about it."""
-    message_id = text.lower()
+    message_id = normalize_id(text).lower()
     if not _ID.fullmatch(message_id):
         return None
     details = find_message(queue, message_id, max_calls=3)
