@@ -60,7 +60,7 @@ TABLES = {
     "errors/": ["errors"], "groups/?order=held": ["held"], "dead/": ["dead"],
     "scheduled/": ["scheduled"], "periodic/": ["periodic"], "outbox/": ["rejected", "waiting"],
     "workers/": ["workers"], "jobs/": ["jobs"], "log/": ["log"], "now/": ["topics"],
-    "group/?group=booking-1": ["history"], "runs/?arguments=ada@&outcome=dead": ["runs"],
+    "runs/?arguments=ada@&outcome=dead": ["runs"],
     "runs/?name=refresh_board&outcome=superseded": ["runs"],
 }
 started_at = time.time()
@@ -73,8 +73,13 @@ with fresh_workers():
     for path, names in TABLES.items():
         wait_until(lambda: all(map(get_tables(path).get, names)), f"rows in {path}")
     wait_until(lambda: "is halted" in get_html("group/?group=order-4747"), "the halted order")
-    calls = [row["Call"].text for row in get_tables("group/?group=order-4747")["messages"]]
-    assert calls == ['charge(4747, cents=1999, card="0069")', "ship(4747)"], calls
+    steps = Page(client.get("/admin/groupqueue/groupqueue/group/?group=order-4747")).steps
+    assert [(step.call, step.status) for step in steps] == [
+        ('reserve_stock(4747, sku="MUG-12")', "succeeded"),
+        ('charge(4747, cents=1999, card="0069")', "halted"),
+        ("ship(4747)", "waiting"),
+        ("ask_for_review(4747)", "scheduled"),
+    ], steps
 
     assert client.get("/").url == "/admin/groupqueue/groupqueue/?queue=default"
     # The statistics only cover the time for which the demo has been running.
