@@ -129,6 +129,8 @@ class DevelopmentConsole(logging.StreamHandler):  # type: ignore[type-arg]
         action = getattr(record, "action", "")
         if action == "relay_failed":
             return any(isinstance(argument, ServerUnavailable) for argument in record.args or ())
+        if not logging.getLogger(record.name).isEnabledFor(logging.INFO):
+            return False  # The end of an outage isn't logged.
         shard = (getattr(record, "queue", ""), getattr(record, "shard", 0))
         was_unreachable = shard in self._unreachable
         if action == "queue_unreachable":

@@ -50,6 +50,21 @@ def test_killed_process_has_lines_for_the_timeouts_that_are_not_blamed(
     assert line.split()[1:5] == ["topic", "b", "timed", "out"]
 
 
+def test_later_outage_is_shown_if_reconnections_are_not_logged(
+    console: DevelopmentConsole, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.WARNING, "groupqueue.worker")
+    reporter = OutageLogger("default")
+
+    for _ in range(2):
+        reporter.record_failure(ServerUnavailable("refused"))
+        reporter.record_success()
+    for record in caplog.records:
+        console.handle(record)
+
+    assert console.stream.getvalue().count("Cannot reach") == 2
+
+
 def test_outage_has_one_line_at_its_start_and_one_at_its_end(
     console: DevelopmentConsole, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -178,6 +178,23 @@ def test_printed_command_discards_the_calls_of_a_renamed_task(site: Site) -> Non
 
 
 @extended
+def test_task_that_has_run_does_not_wait_for_a_reload(site: Site) -> None:
+    site.create()
+    site.append(
+        "shop/tasks.py",
+        "from groupqueue.exceptions import UnknownTask\n"
+        "@task\n"
+        "def forward(): raise UnknownTask('no such task')",
+    )
+    site.call("forward.enqueue()")
+
+    log = site.start("default", "--reload").wait_for_logged("no such task")
+
+    assert find_outcomes(log, "-")[0] == ("forward", "failed")
+    assert ", in forward" in log
+
+
+@extended
 def test_changed_model_says_how_to_migrate(site: Site) -> None:
     site.create()
     add_model(site)
