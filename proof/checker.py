@@ -16,8 +16,6 @@ from proof.violations import Findings, format_group
 
 CLAIMABLE_WITHIN_US = 1_000_000
 """Time allowed beyond the visibility timeout for a killed worker's leases to end."""
-MAX_REPLICATION_LAG_US = 1_000_000
-"""How far behind a replica may be when a failover cuts it off."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -251,7 +249,7 @@ class _RunChecker:
                 leases.setdefault((shard.queue, lease.token), []).append(lease)
         # A token is the time of its claim in microseconds.
         lost_tokens = [
-            range(record.fields["cut_off_us"] - MAX_REPLICATION_LAG_US, record.fields["killed_us"])
+            range(record.fields["cut_off_us"], record.fields["killed_us"])
             for record in self.records
             if "cut_off_us" in record.fields
         ]

@@ -108,7 +108,7 @@ def has_given_up_place(history: History, message: Publication, overtaken_at: flo
 @_exempts(
     "dead letter superseded after a redrive",
     "docs/operations/dead-letters.md",
-    "Redriven messages return in order to the front of their group.",
+    "Redriven messages return to the front of their group, behind any running call.",
 )
 def was_superseded_after_redrive(history: History, message: Publication, later_at: float) -> bool:
     """A later message of its kind took effect after it had been dead-lettered."""

@@ -84,8 +84,10 @@ class System:
         if self._replica is None or self._replication is None:
             raise RuntimeError("there is no replica")
         old, new = self.server, self._replica
-        self._wait_for_replica()
-        cut_off_us = time.time_ns() // 1000
+        cut_off_us = time.time_ns() // 1000  # The replica gets every write from before this time.
+        with self.client() as client:
+            info: Any = client.info("replication")
+        self._wait_for_replica(info["master_repl_offset"])
         self._replication.block("replies")
         time.sleep(unsent_seconds)  # Writes during this time will be lost.
         killed = old.pid
@@ -128,12 +130,12 @@ class System:
         primary = f"127.0.0.1 {self._replication.port}"
         self._replica = self._new_server("--replicaof", *primary.split())
 
-    def _wait_for_replica(self) -> None:
+    def _wait_for_replica(self, offset: int = 0) -> None:
         def is_synced() -> bool:
             if self._replica is None:
                 return False
             with redis.Redis.from_url(self._replica.url, retry=None) as client:
                 info: Any = client.info("replication")
-            return bool(info["master_link_status"] == "up")
+            return bool(info["master_link_status"] == "up" and info["slave_repl_offset"] >= offset)
 
         wait_until(is_synced, "the replica to sync", seconds=SYNC_TIMEOUT_SECONDS)

@@ -583,9 +583,9 @@ def test_lease_may_only_be_forgotten_during_a_failover():
         failover = record("fault", "ok", cut_off_us=10 * SECOND_US, killed_us=12 * SECOND_US)
         return [failover, handled("invoke", A, token), handled("invoke", B, 8)]
 
-    for token in (9 * SECOND_US, 12 * SECOND_US - 1):
+    for token in (10 * SECOND_US, 12 * SECOND_US - 1):
         assert_exempted(exemptions.FORGOTTEN_LEASE, done(), *list_records(token))
-    for token in (9 * SECOND_US - 1, 12 * SECOND_US):
+    for token in (10 * SECOND_US - 1, 12 * SECOND_US):
         assert_violation("I4 matches none of its leases", done(), *list_records(token))
 
 
