@@ -206,6 +206,15 @@ def test_resharding_finds_the_layout_that_the_first_shard_has_lost(
     assert payloads(MIGRATING) == [1]
 
 
+def test_resharding_replaces_another_layout_that_has_its_version() -> None:
+    publish("t", 1, group=MIGRATING)
+    get_transport().perform(calls.sharding.layout(SECOND, "1 2"))
+
+    reshard(2)
+
+    assert claim(SECOND).group == MIGRATING
+
+
 def test_resharding_restarts_its_scan_if_the_server_has_changed(
     default_client: redis.Redis,
 ) -> None:
