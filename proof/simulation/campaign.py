@@ -61,7 +61,7 @@ class Campaign:
             for problem in problems:
                 print(f"FAILED {label}: {problem}", flush=True)
             if self._evidence:
-                reduced = plan if is_saved else self._reduce(outcome)
+                reduced = plan if is_saved else self._reduce(plan, outcome)
                 self._keep_evidence(self._evidence, label, reduced)
         return outcome
 
@@ -79,22 +79,23 @@ class Campaign:
             f" {len(self.failures):,} failed."
         )
 
-    def _reduce(self, outcome: Outcome) -> Plan:
+    def _reduce(self, plan: Plan, outcome: Outcome) -> Plan:
         kind = outcome.verdict.violations[0].kind
         self._kinds[kind] += 1
         if not self._shrinks or self._kinds[kind] > MAX_SHRUNK_PER_KIND:
-            return outcome.played
+            return plan
         spent = Counter[str]()
 
-        def still_fails(plan: Plan) -> bool:
+        def still_fails(candidate: Plan) -> bool:
             if spent["calls"] > MAX_SHRINK_CALLS:
                 return False
-            attempt = self.simulator.run(plan)
+            attempt = self.simulator.run(candidate)
             spent.update(attempt.counts)
             return kind in attempt.verdict.kinds
 
-        shrunk = shrink(outcome.played, still_fails)
-        return self.simulator.run(shrunk).played
+        shrunk = shrink(outcome.played if still_fails(outcome.played) else plan, still_fails)
+        played = self.simulator.run(shrunk).played
+        return played if kind in self.simulator.run(played).verdict.kinds else shrunk
 
     def _keep_evidence(self, folder: Path, label: str, plan: Plan) -> None:
         outcome = self.simulator.run(plan, is_traced=True)

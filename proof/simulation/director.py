@@ -33,7 +33,7 @@ class Director:
 
     def __init__(self, world: World, plan: Plan) -> None:
         self.played: list[Step] = []
-        """The steps that had an effect. Each failover names the script that it went back to."""
+        """The steps so far, without the points that were missed. Each failover names a script."""
         self._world = world
         self._scheduler = world.scheduler
         self._plan = plan
@@ -76,6 +76,7 @@ class Director:
                     trap and scheduler.wait(trap.waiters, lambda: trap.is_reached, step.seconds)
                 ):
                     world.missed.append(f"`{format_step(step)}` timed out")
+                    self.played[-1] = steps.Wait(step.seconds if trap else 0)
             case steps.Stall():
                 world.hold(step.name, lambda actor: actor.role == step.role)
             case steps.Release():
@@ -99,6 +100,7 @@ class Director:
                     world.note(f"the replica lacks the last {named.count} calls of {named.site}")
                 else:
                     world.missed.append(f"`{format_step(step)}` found too few calls")
+                    self.played[-1] = steps.Heal()
             case steps.Heal():
                 for shard in world.shards:
                     shard.heal(keep_replica=step.survivor == "new")
@@ -131,11 +133,11 @@ class Director:
         world = self._world
         self._scheduler.sleep(0)  # Let the last step's request begin.
         world.note("--- the faults end")
-        world.missed += [
-            f"`{format_step(trap.step)}` wasn't reached"
-            for trap in self._traps
-            if not trap.is_reached
-        ]
+        for trap in self._traps:
+            if not trap.is_reached:
+                world.missed.append(f"`{format_step(trap.step)}` wasn't reached")
+                name = trap.step.name
+                self.played = [step for step in self.played if getattr(step, "name", "") != name]
         for name in [*world.traps, *self._scheduler.hold_names]:
             world.release(name)
         for shard in world.shards:

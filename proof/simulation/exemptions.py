@@ -178,7 +178,7 @@ def _is_new_before_restore(history: History, violation: Violation) -> bool:
     return False
 
 
-# Tasks without `once` -------------------------------------------------------------------------
+# Repeats and merges ---------------------------------------------------------------------------
 
 
 @_exemption(
@@ -208,11 +208,7 @@ def _is_stalled_repeat(history: History, violation: Violation) -> bool:
     """The loss falls between reading the row and sending it."""
     match violation:
         case Violation("repeated", message=Message() as message, run=Run() as run):
-            return any(
-                send.read_at < loss.ended_at and loss.at < send.at < run.claimed_at
-                for loss in history.losses
-                for send in message.sends
-            )
+            return _has_stalled_send(history, message, run)
     return False
 
 
@@ -221,18 +217,28 @@ def _is_stalled_repeat(history: History, violation: Violation) -> bool:
     "how-to/durable.md",
     "Everything that a restored snapshot still holds.",
 )
-def _is_in_snapshot(history: History, violation: Violation) -> bool:
+def _is_repeat_from_snapshot(history: History, violation: Violation) -> bool:
     """The older state is from between the message's first send and the deletion of its row."""
     match violation:
         case Violation("repeated", message=Message() as message, run=Run() as run):
-            sent_at = min((send.at for send in message.sends), default=NEVER)
-            return any(
-                loss.back_to is not None
-                and loss.back_to < message.deleted_at
-                and sent_at < max(loss.back_to, loss.until)
-                and loss.at < run.claimed_at
-                for loss in history.losses
+            return _is_in_snapshot(history, message, run)
+    return False
+
+
+@_exemption(
+    "repeat after the retention period",
+    "how-to/durable.md",
+    "`once=True` skips the repeats, within its retention period.",
+)
+def _is_repeat_after_retention(history: History, violation: Violation) -> bool:
+    """The row was gone, and a snapshot or a stalled process repeated the task after the period."""
+    match violation:
+        case Violation("twice", message=Message() as message, run=Run() as run):
+            is_expired = run.committed_at > message.effects[0].claimed_at + history.retention
+            is_repeat = _has_stalled_send(history, message, run) or _is_in_snapshot(
+                history, message, run
             )
+            return is_expired and message.deleted_at < run.committed_at and is_repeat
     return False
 
 
@@ -310,6 +316,25 @@ def _may_lack(loss: Loss, began_at: float, ended_at: float) -> bool:
 
 def _overlaps(loss: Loss, action: Action) -> bool:
     return action.began_at < loss.ended_at and loss.at < action.returned_at
+
+
+def _has_stalled_send(history: History, message: Message, run: Run) -> bool:
+    return any(
+        send.read_at < loss.ended_at and loss.at < send.at < run.claimed_at
+        for loss in history.losses
+        for send in message.sends
+    )
+
+
+def _is_in_snapshot(history: History, message: Message, run: Run) -> bool:
+    sent_at = min((send.at for send in message.sends), default=NEVER)
+    return any(
+        loss.back_to is not None
+        and loss.back_to < message.deleted_at
+        and sent_at < max(loss.back_to, loss.until)
+        and loss.at < run.claimed_at
+        for loss in history.losses
+    )
 
 
 def _find_detection(history: History, loss: Loss) -> float:

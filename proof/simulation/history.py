@@ -34,6 +34,7 @@ class Message:
 
     name: str
     group: str
+    """Empty for a task whose calls are unordered."""
     task: str
     enqueued_at: float
     transaction: float = 0.0
@@ -47,13 +48,13 @@ class Message:
     superseded_at: float = NEVER
     """Only recorded for a task with `once`."""
     deleted_at: float = NEVER
-    """When its row was first seen to be gone. Only recorded for a task without `once`."""
+    """When its row was first seen to be gone. Only recorded if the task could be repeated."""
     runs: list[Run] = field(default_factory=list)
     sends: list[Send] = field(default_factory=list)
 
     @property
     def is_once(self) -> bool:
-        return self.task in ("once", "merge_once")
+        return self.task not in ("plain", "merge")
 
     @property
     def is_coalescing(self) -> bool:
@@ -67,7 +68,7 @@ class Message:
 
     def precedes(self, other: Message) -> bool:
         """Return whether the queue must deliver this message before another."""
-        if self.group != other.group or self.due_at or other.due_at:
+        if not self.group or self.group != other.group or self.due_at or other.due_at:
             return False
         if self.transaction == other.transaction:
             return self.enqueued_at < other.enqueued_at
@@ -153,6 +154,8 @@ class History:
     disturbances: list[Disturbance] = field(default_factory=list)
     loss_detected_at: list[float] = field(default_factory=list)
     """The times at which a worker has reported a loss."""
+    retention: float = NEVER
+    """INBOX_RETENTION."""
     repaired_at: float = NEVER
     """When the operator began to resume all groups and to redrive all dead letters."""
     leftovers: list[str] = field(default_factory=list)

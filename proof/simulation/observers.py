@@ -71,10 +71,11 @@ def record_commit(world: World) -> None:
             if is_saved:
                 control.saved_at = now
 
+    may_prune = world.history.retention < NEVER
     repeatable = [
         message
         for message in world.history.messages.values()
-        if not message.is_once and message.effects and message.deleted_at == NEVER
+        if (may_prune or not message.is_once) and message.effects and message.deleted_at == NEVER
     ]
     if repeatable:
         remaining = world.database.list_message_ids()

@@ -19,6 +19,7 @@ from proof.simulation.violations import REMOVALS
 T = TypeVar("T")
 
 MAX_MESSAGES = 8
+RETENTION_SECONDS = 10
 
 
 class Work(NamedTuple):
@@ -62,6 +63,9 @@ WORK = {
     "cancel": Work("operator", "cancel", "cancel_message,cancel_message,changes,mark,*,*"),
     "remove": Work("operator", "skip,redrive,purge,purge,drop", "changes,mark,purge,*,*,*"),
     "schedule": Work("operator", "unschedule,reschedule", "cancel,reschedule,changes,*,*"),
+    "prune": Work(
+        "relay", "jump", "SELECT inbox,SELECT fence,scan_stored,DELETE inbox,DELETE fence"
+    ),
     "reshard": Work("operator", "reshard", "pack,unpack,unpack,mark_migrating,layout,*,*"),
 }
 
@@ -125,6 +129,20 @@ PROFILES = {
         "ok ok slow broken",
         "publish_with restore cancel reschedule changes",
     ),
+    "unordered": Profile(
+        {"enqueue": 6, "loss": 3, "cancel": 1, "redrive": 1, **_COMMON},
+        "send send resend resend restore journal run cancel",
+        "ungrouped limited",
+        "ok ok slow flaky broken chains",
+        "publish_with publish_with restore check_kept fetch changes",
+    ),
+    "pruning": Profile(
+        {"enqueue": 4, "loss": 3, "jump": 3, "stall": 2, "kill": 0.5},
+        "send resend restore journal run run prune prune",
+        "once",
+        "ok ok ok broken",
+        "publish_with restore fetch changes",
+    ),
     "shards": Profile(
         {
             "enqueue": 5,
@@ -170,6 +188,7 @@ class _Generator:
             seed=seed,
             warmup=rng.choice([0, 1.4, 1.4, 1.4]),
             page=page,
+            retention=RETENTION_SECONDS if profile == "pruning" else 0,
         )
         self._groups = ["a", "b", "c"][: 3 if self._is_sharded else rng.choice([1, 1, 2])]
         self._task = cast("TaskName", rng.choice(self._profile.tasks.split()))

@@ -57,7 +57,7 @@ class Outcome:
 
     verdict: Verdict
     played: Plan
-    """An equivalent plan, in which each failover names the script that it goes back to."""
+    """An equivalent plan that misses no points, and whose failovers each name a script."""
     missed: list[str]
     points: list[Point]
     counts: Counter[str]

@@ -15,7 +15,7 @@ from dataclasses import dataclass, fields
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 Role = Literal["sender", "worker", "renewer", "relay", "operator"]
-TaskName = Literal["once", "plain", "merge", "merge_once"]
+TaskName = Literal["once", "plain", "merge", "merge_once", "ungrouped", "limited"]
 Behaviour = Literal["ok", "slow", "flaky", "broken", "declines", "chains"]
 Effect = Literal["hold", "freeze", "kill", "refuse", "lose_reply", "deliver_late"]
 ActionName = Literal[

@@ -49,7 +49,20 @@ def merge_once(group: str, name: str) -> None:
     _work(group, name)
 
 
-TASKS: dict[str, Any] = {"once": once, "plain": plain, "merge": merge, "merge_once": merge_once}
+@task(once=True)
+def ungrouped(group: str, name: str) -> None:
+    _work(group, name)
+
+
+@task(concurrency=2, once=True)
+def limited(group: str, name: str) -> None:
+    _work(group, name)
+
+
+TASKS: dict[str, Any] = {
+    declared.name: declared for declared in (once, plain, merge, merge_once, ungrouped, limited)
+}
+UNORDERED_TASKS = ("ungrouped", "limited")
 
 
 def handle_request(step: Enqueue) -> None:
@@ -64,6 +77,8 @@ def handle_request(step: Enqueue) -> None:
         for name, group in zip(step.messages.split(","), itertools.cycle(step.groups.split(","))):
             now = scheduler.tick()
             message = Message(name, group, step.task, now, began_at if is_atomic else now)
+            if step.task in UNORDERED_TASKS:
+                message.group = ""
             message.behaviour = step.behaviour
             message.due_at = step.delay and now + step.delay
             _enqueue(message)

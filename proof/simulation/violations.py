@@ -76,14 +76,14 @@ def _check_effects(message: Message) -> Iterator[Violation]:
     effects = message.effects
     if message.runs and message.committed_at == NEVER:
         yield Violation("uncommitted", f"{name} ran, although its transaction was rolled back")
-    if message.is_once and len(effects) > 1:
-        yield Violation("twice", f"{name} took effect {len(effects)} times")
+    for run in effects[1:] if message.is_once else ():
+        yield Violation("twice", f"{name} took effect again", message, run)
     if message.is_once and effects and message.declined_at < NEVER:
         yield Violation("declined", f"{name} was declined, and also took effect")
     if message.is_once and effects and message.superseded_at < NEVER:
         yield Violation("superseded", f"{name} was superseded, and also took effect")
     for run in effects:
-        if run.claimed_at > message.deleted_at:
+        if run.claimed_at > message.deleted_at and not message.is_once:
             text = f"{name} ran again after its row had been deleted"
             yield Violation("repeated", text, message, run)
 

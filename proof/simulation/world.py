@@ -11,7 +11,7 @@ from typing import Any, ClassVar, NamedTuple, TypeVar
 from greenlet import getcurrent
 
 from proof.simulation.database import Database
-from proof.simulation.history import Disturbance, History, Message
+from proof.simulation.history import NEVER, Disturbance, History, Message
 from proof.simulation.scheduler import Actor, Process, Scheduler, get_actor
 from proof.simulation.servers import Servers
 from proof.simulation.shards import MAX_SHARDS, Shard
@@ -74,7 +74,7 @@ class World:
         self, plan: Plan, servers: Servers, on_switch: Callable[[Actor], None], *, is_traced: bool
     ) -> None:
         self.setup = plan.setup
-        self.history = History()
+        self.history = History(retention=plan.setup.retention or NEVER)
         self.scheduler = Scheduler(plan.setup.seed, on_switch=on_switch, on_exit=self._end_actor)
         may_crash = any(isinstance(step, Crash) for step in plan.steps)
         self.database = Database(servers.postgresql, self.scheduler, may_crash=may_crash)

@@ -137,6 +137,18 @@ def _snapshot_repeat(back_to=4, lost_at=15):
     return history(message("m0", 1, 5, 20, task="plain", deleted_at=10), Loss(lost_at, back_to))
 
 
+@case(
+    "repeat after the retention period",
+    {"retention": 15.2},
+    {"deleted_at": 20.2},
+    {"back_to": None},
+    {"back_to": 10.1},
+)
+def _expired_record(retention=10, deleted_at=10, back_to=4):
+    repeated = message("m0", 1, 5, 20, deleted_at=deleted_at)
+    return history(repeated, Loss(15, back_to), retention=retention)
+
+
 @case("superseded call after a loss", {"lost_at": 0.9}, {"lost_at": 20.1}, {"task": "merge_once"})
 def _superseded(lost_at=15, task="merge"):
     return history(message("m0", 1, 20, task=task), message("m1", 2, 5, task=task), Loss(lost_at))
