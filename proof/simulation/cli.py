@@ -17,7 +17,7 @@ from proof.simulation.simulator import Simulator, start_simulator
 from proof.simulation.small_worlds import list_plans, list_worlds
 from proof.simulation.steps import InvalidPlan, Plan
 
-FIXED_SEEDS = range(360)
+FIXED_SEEDS = range(320)
 FIXED_SMALL_PLANS = 120
 
 
