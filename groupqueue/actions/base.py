@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.utils.translation import gettext as _
 
@@ -12,7 +12,9 @@ from groupqueue.core.operations.audit_log import Action, record_action
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.queues import Queue
-from groupqueue.reports.effects import Effect
+
+if TYPE_CHECKING:
+    from groupqueue.reports.effects import Effect
 
 
 @dataclass(frozen=True, slots=True)
