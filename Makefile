@@ -21,11 +21,11 @@ VENV := .venv
 RUN := $(VENV)/bin/python
 PIP_INSTALL := $(RUN) -m pip install --quiet --disable-pip-version-check
 NOX := $(VENV).nox
-# One stamp file for each set of extras.
-SMALL := $(VENV)/.with-django-redis+django-tasks+embedded+speed
-TEST := $(VENV)/.with-dev-test
-LINT := $(VENV)/.with-dev-lint
-BROWSER := $(VENV)/.with-dev-browser
+# One stamp file for the demo, and one for each dependency group in pyproject.toml.
+SMALL := $(VENV)/.with-demo
+TEST := $(VENV)/.with-test
+LINT := $(VENV)/.with-lint
+BROWSER := $(VENV)/.with-browser
 DOCS := $(VENV)/.with-docs
 DEV := $(VENV)/.with-dev
 TEMPLATES := $(shell find groupqueue demo -name '*.html' 2>/dev/null)
@@ -34,20 +34,25 @@ TEMPLATES := $(shell find groupqueue demo -name '*.html' 2>/dev/null)
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo demo-admin test test-both test-all test-long test-browser test-windows model mutants fuzz simulate simulate-mutants soak commits deploys full-redis web-servers cluster matrix matrix-corners prereleases clients lint format constraints reference screenshots docs performance bench bench-workloads scale bench-peers bench-postgresql guard fleet fairness build clean
+.PHONY: help install demo demo-admin test test-both test-all test-long test-browser test-windows model mutants fuzz simulate simulate-mutants soak commits deploys full-redis web-servers cluster matrix matrix-corners prereleases clients lint format constraints reference screenshots docs performance bench bench-workloads scale bench-peers bench-postgresql guard fleet fairness release clean
 .NOTPARALLEL:
 
 help: ## List the available targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
+	@awk -F ':.*## ' '/^##@ / { printf "\n%s\n", substr($$0, 5) } \
+		/^[a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
 
-install: $(DEV) ## Install every development tool at once
-	@touch $(SMALL) $(TEST) $(LINT) $(BROWSER) $(DOCS)
+##@ Try it
 
 demo: $(SMALL) ## Process a month of real flights and verify the result
 	@$(RUN) manage.py demo_flights
 
 demo-admin: $(SMALL) ## Serve a demo site to explore the admin
 	@$(RUN) manage.py demo_admin
+
+##@ Everyday work
+
+install: $(DEV) ## Install every development tool at once
+	@touch $(SMALL) $(TEST) $(LINT) $(BROWSER) $(DOCS)
 
 PYTEST = $(RUN) -m pytest --numprocesses=$(AT_ONCE) --dist=loadfile --no-loadscope-reorder $(ORDER)
 
@@ -62,6 +67,29 @@ test: $(TEST) ## Run the quick tests (SEED=7 MARKS=slow DELAYED=1 SHUFFLED=1)
 
 test-both: ## Run the quick and the slow tests, as CI does
 	@$(MAKE) --no-print-directory test MARKS='not extended'
+
+lint: $(LINT) ## Check formatting, style, types, import layers and templates
+	$(RUN) -m ruff format --check .
+	$(RUN) -m ruff check .
+	$(RUN) -m mypy
+	$(RUN) -m mypy --config-file= --strict --platform=win32 --follow-imports=skip \
+		--cache-dir=.mypy_cache/windows $(addprefix groupqueue/common/system/,__init__.py windows.py)
+	$(VENV)/bin/lint-imports
+	$(RUN) scripts/check_import_cycles.py
+	$(RUN) scripts/check_test_imports.py
+	$(if $(TEMPLATES),$(RUN) -m djlint --lint --check $(TEMPLATES))
+
+format: $(LINT) ## Format the code and templates
+	$(RUN) -m ruff check --fix --exit-zero .
+	$(RUN) -m ruff format .
+	$(if $(TEMPLATES),-$(RUN) -m djlint --reformat --quiet $(TEMPLATES))
+
+clean: ## Remove environments, caches and build output
+	rm -rf $(VENV) $(VENV).tools $(VENV).peers $(VENV).redis $(VENV).mysql $(VENV).windows $(NOX) build dist htmlcov .coverage .coverage.*
+	rm -rf .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
+	find . -name __pycache__ -type d -prune -exec rm -rf {} +
+
+##@ Longer tests
 
 # Coverage runs separately because it makes process startup several times slower.
 test-all: $(DEV) ## Run all tests on every server and transport
@@ -87,9 +115,40 @@ test-windows: $(TEST) ## Test on Python for Windows, under wine (WINDOWS_PYTHON=
 	$(RUN) -m support.wine $(VENV).windows $(WINDOWS_PYTHON) \
 		-m pytest $(ORDER) $(or $(TESTS),@tests/windows/selection.txt)
 
+web-servers: $(VENV)/.with-web ## Test BACKGROUND_SEND under gunicorn, uWSGI and uvicorn
+	sh scripts/pgbouncer $(VENV)
+	sh scripts/mysql $(VENV).mysql
+	test -d $(VENV)/uwsgi-2.0.26 || $(PIP_INSTALL) --target $(VENV)/uwsgi-2.0.26 pyuwsgi==2.0.26
+	$(RUN) -m pytest tests/web_servers
+
+##@ Other versions
+
+matrix: $(NOX)/.made ## Test every supported Python, Django, server and driver
+	$(NOX)/bin/nox --session $(SESSIONS) $(if $(TESTS),-- $(TESTS))
+
+matrix-corners: $(NOX)/.made ## Run smoke tests on the oldest and newest supported versions
+	$(NOX)/bin/nox --session corners
+
+prereleases: $(NOX)/.made ## Test the private APIs in use with prereleases of Django and redis-py
+	$(NOX)/bin/nox --session prereleases
+
+clients: $(NOX)/.made ## Test that outages are recognized behind the newest HTTP clients and SDKs
+	$(NOX)/bin/nox --session clients
+
+constraints: $(NOX)/.made ## Pin new dependencies in constraints.txt (UPGRADE=1 to update all)
+	$(NOX)/bin/uv pip compile --quiet pyproject.toml --all-extras --universal --python-version 3.11 \
+		--group dev --group release --group web \
+		--no-annotate --custom-compile-command 'make constraints' --output-file constraints.txt \
+		$(if $(UPGRADE),--upgrade)
+
+##@ Verify the guarantees
+
 model: $(TEST) ## Run the model-based tests (EXAMPLES=5000)
 	MODEL_EXAMPLES=$(EXAMPLES) $(RUN) -m pytest tests/model tests/worker/test_lease_table.py \
 		-m 'not long' -p no:randomly --no-header -q
+
+fuzz: $(TEST) ## Run the fuzz tests with more input (TIMES=100)
+	FUZZ_TIMES=$(TIMES) $(RUN) -m pytest tests/fuzz --no-header -q
 
 mutants: $(TEST) ## Run mutation tests and list the surviving mutants (COUNT=100 WITHIN=groupqueue/tasks TESTS=tests/tasks)
 	@$(RUN) -m proof.mutate --count $(COUNT) --seed $(SEED) $(if $(WITHIN),--within $(WITHIN)) \
@@ -120,61 +179,13 @@ deploys: $(TEST) ## Run a site through deploys, pauses and kills (SEED=7 DEPLOYS
 full-redis: $(TEST) ## Run ten times the tasks that fill a 25 MB server, and a bad release
 	GROUPQUEUE_TEST_SERVERS=$(SERVER) $(RUN) -m pytest -m long tests/worker/test_full_redis.py
 
-web-servers: $(VENV)/.with-dev-web ## Test BACKGROUND_SEND under gunicorn, uWSGI and uvicorn
-	sh scripts/pgbouncer $(VENV)
-	sh scripts/mysql $(VENV).mysql
-	test -d $(VENV)/uwsgi-2.0.26 || $(PIP_INSTALL) --target $(VENV)/uwsgi-2.0.26 pyuwsgi==2.0.26
-	$(RUN) -m pytest tests/web_servers
-
 cluster: $(TEST) ## Test slot migration and failover (requires redis-server)
 	@$(RUN) -m proof.cluster --seed $(SEED) $(if $(KEEP),--keep)
 
-fuzz: $(TEST) ## Run the fuzz tests with more input (TIMES=100)
-	FUZZ_TIMES=$(TIMES) $(RUN) -m pytest tests/fuzz --no-header -q
+##@ Measure
 
-matrix: $(NOX)/.made ## Test every supported Python, Django, server and driver
-	$(NOX)/bin/nox --session $(SESSIONS) $(if $(TESTS),-- $(TESTS))
-
-matrix-corners: $(NOX)/.made ## Run smoke tests on the oldest and newest supported versions
-	$(NOX)/bin/nox --session corners
-
-prereleases: $(NOX)/.made ## Test the private APIs in use with prereleases of Django and redis-py
-	$(NOX)/bin/nox --session prereleases
-
-clients: $(NOX)/.made ## Test that outages are recognized behind the newest HTTP clients and SDKs
-	$(NOX)/bin/nox --session clients
-
-lint: $(LINT) ## Check formatting, style, types, import layers and templates
-	$(RUN) -m ruff format --check .
-	$(RUN) -m ruff check .
-	$(RUN) -m mypy
-	$(RUN) -m mypy --config-file= --strict --platform=win32 --follow-imports=skip \
-		--cache-dir=.mypy_cache/windows $(addprefix groupqueue/common/system/,__init__.py windows.py)
-	$(VENV)/bin/lint-imports
-	$(RUN) scripts/check_import_cycles.py
-	$(RUN) scripts/check_test_imports.py
-	$(if $(TEMPLATES),$(RUN) -m djlint --lint --check $(TEMPLATES))
-
-format: $(LINT) ## Format the code and templates
-	$(RUN) -m ruff check --fix --exit-zero .
-	$(RUN) -m ruff format .
-	$(if $(TEMPLATES),-$(RUN) -m djlint --reformat --quiet $(TEMPLATES))
-
-constraints: $(NOX)/.made ## Pin new dependencies in constraints.txt (UPGRADE=1 to update all)
-	$(NOX)/bin/uv pip compile --quiet pyproject.toml --all-extras --universal --python-version 3.11 \
-		--no-annotate --custom-compile-command 'make constraints' --output-file constraints.txt \
-		$(if $(UPGRADE),--upgrade)
-
-reference: $(TEST) ## Regenerate the API and command references in docs/reference
-	$(RUN) scripts/reference.py
-
-screenshots: $(BROWSER) ## Retake the screenshots in docs/images while `make demo-admin` is running
-	sh scripts/chromium
-	$(RUN) scripts/screenshots.py
-
-docs: $(DOCS) ## Build the documentation in build/docs
-	NO_COLOR=1 $(RUN) -m sphinx --fail-on-warning --fresh-env --quiet docs build/docs
-	@echo "Open build/docs/index.html"
+guard: $(TEST) ## Check the counts of calls, bytes, queries, threads and modules against benchmarks/guard.json
+	@$(RUN) -m benchmarks.guard
 
 performance: $(TEST) ## Measure and rewrite the tables in docs/reference/performance.md (ONLY=peers)
 	@$(RUN) -m benchmarks.performance $(ONLY)
@@ -185,17 +196,14 @@ bench: $(TEST) ## Measure throughput and latency
 bench-workloads: $(TEST) ## Compare async handlers, tasks and other workloads with their goals (ONLY='task*')
 	@$(RUN) -m benchmarks.workloads --rounds $(ROUNDS) $(if $(ONLY),--only '$(ONLY)')
 
-scale: $(TEST) ## Benchmark a million groups and messages
-	@$(RUN) -m benchmarks.scale
-
 bench-peers: $(TEST) ## Compare throughput with other queues
 	@$(RUN) -m benchmarks.peers
 
 bench-postgresql: $(TEST) ## Compare queues on a PostgreSQL workload (ROUNDS=5)
 	@$(RUN) -m benchmarks.workloads.comparison --rounds $(ROUNDS)
 
-guard: $(TEST) ## Check the counts of calls, bytes, queries, threads and modules against benchmarks/guard.json
-	@$(RUN) -m benchmarks.guard
+scale: $(TEST) ## Benchmark a million groups and messages
+	@$(RUN) -m benchmarks.scale
 
 fleet: $(TEST) ## Measure sharding overhead and simulate 1,000 workers
 	@$(RUN) -m benchmarks.fleet
@@ -203,13 +211,21 @@ fleet: $(TEST) ## Measure sharding overhead and simulate 1,000 workers
 fairness: $(TEST) ## Simulate waiting times under different loads and priorities
 	@$(RUN) -m benchmarks.fairness
 
-build: $(DEV) ## Build the sdist and wheel in dist/
-	$(RUN) -m build
+##@ Documentation and releases
 
-clean: ## Remove environments, caches and build output
-	rm -rf $(VENV) $(VENV).tools $(VENV).peers $(VENV).redis $(VENV).mysql $(VENV).windows $(NOX) build dist htmlcov .coverage .coverage.*
-	rm -rf .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
-	find . -name __pycache__ -type d -prune -exec rm -rf {} +
+docs: $(DOCS) ## Build the documentation in build/docs
+	NO_COLOR=1 $(RUN) -m sphinx --fail-on-warning --fresh-env --quiet docs build/docs
+	@echo "Open build/docs/index.html"
+
+reference: $(TEST) ## Regenerate the API and command references in docs/reference
+	$(RUN) scripts/reference.py
+
+screenshots: $(BROWSER) ## Retake the screenshots in docs/images while `make demo-admin` is running
+	sh scripts/chromium
+	$(RUN) scripts/screenshots.py
+
+release: $(VENV)/.with-release ## Build and try the last commit's sdist and wheel in dist/ (TAG=v1.2.3 REPOSITORY=url MANUAL=url)
+	@$(RUN) -m scripts.release --tag="$$TAG" --repository="$$REPOSITORY" --manual="$$MANUAL"
 
 # Stamp files trigger a reinstall when the dependencies change. Installation
 # output goes to stderr, leaving stdout for the requested target.
@@ -220,18 +236,20 @@ HALF := tests/management tests/transport tests/worker
 PRECOMPILE := $(COLLECT) $(HALF) & $(COLLECT) $(addprefix --ignore=,$(HALF)); wait
 
 # uv is several times faster than pip, but doesn't read pip's configuration,
-# so pip is the fallback.
-COMMA := ,
-$(VENV)/.with-%: EXTRAS = $(subst +,$(COMMA),$*)
-$(VENV)/.with-%: REQUIREMENTS = --constraint constraints.txt --editable '.[$(EXTRAS)]'
+# so pip is the fallback. It reads dependency groups from version 25.1.
+$(VENV)/.with-%: PACKAGES = --editable '.[django-redis,embedded,speed,testing]' --group $*
+$(SMALL): PACKAGES = --editable '.[django-redis,django-tasks,embedded,speed]'
+$(DOCS): PACKAGES = --editable . --group docs
+$(VENV)/.with-release: PACKAGES = --group release
+$(VENV)/.with-%: REQUIREMENTS = --constraint constraints.txt $(PACKAGES)
 $(VENV)/.with-%: pyproject.toml constraints.txt scripts/bootstrap
 	@{ sh scripts/bootstrap "$(PYTHON)" $(VENV) \
-		&& echo "Installing groupqueue[$(EXTRAS)] into $(VENV) ..." \
+		&& echo "Installing the $* dependencies into $(VENV) ..." \
 		&& { { test -x $(VENV)/bin/uv || $(PIP_INSTALL) uv; } \
 			&& $(VENV)/bin/uv pip install --quiet --python $(RUN) $(REQUIREMENTS) \
-			|| $(PIP_INSTALL) $(REQUIREMENTS); } \
+			|| { $(PIP_INSTALL) 'pip>=25.1' && $(PIP_INSTALL) $(REQUIREMENTS); }; } \
 		&& touch $@; } >&2
-	@$(if $(filter dev dev-test,$*),$(PRECOMPILE))
+	@$(if $(filter dev test,$*),$(PRECOMPILE))
 
 # nox creates each session's environment inside this directory.
 $(NOX)/.made: scripts/bootstrap

@@ -31,7 +31,8 @@ DJANGO_VERSIONS = {
     "3.14": ["5.2", "6.0", "6.1"],
     "3.15": ["6.1"],
 }
-PROJECT = nox.project.load_toml(HERE / "pyproject.toml")["project"]
+PYPROJECT = nox.project.load_toml(HERE / "pyproject.toml")
+PROJECT = PYPROJECT["project"]
 NEWEST_REDIS = HERE / ".venv.redis"
 # Packages that are slow to install and that the smoke tests don't need.
 NOT_FOR_SMOKE = {"pyuwsgi"}
@@ -283,17 +284,16 @@ def run(
 
 
 def get_test_requirements(excluded: set[str]) -> list[str]:
-    """Return the test dependencies from the `dev-test` extra in pyproject.toml."""
-    lines = PROJECT["optional-dependencies"]["dev-test"]
-    return [line for line in lines if get_name(line) not in {*excluded, "groupqueue"}]
+    """Return the test dependencies from the `test` group in pyproject.toml."""
+    lines = PYPROJECT["dependency-groups"]["test"]
+    return [line for line in lines if get_name(line) not in excluded]
 
 
 def get_oldest_versions() -> dict[str, str]:
     """Return a pin, by name, for the lowest allowed version of each dependency and extra."""
     lines = list(PROJECT["dependencies"])
-    for extra, requirements in PROJECT["optional-dependencies"].items():
-        if not extra.startswith(("dev", "docs")):
-            lines += requirements
+    for requirements in PROJECT["optional-dependencies"].values():
+        lines += requirements
     return {get_name(line): line.replace(">=", "==", 1) for line in lines if ">=" in line}
 
 

@@ -77,7 +77,8 @@ class Wine:
         install = [sys.executable, "-m", "uv", "pip", "install", "--quiet"]
         target = ["--python-platform=windows", f"--python-version={version}"]
         target.append(f"--target={venv / 'Lib/site-packages'}")
-        requirements = ["--constraint=constraints.txt", "--editable=.[dev-test]"]
+        requirements = ["--constraint=constraints.txt", "--group=test"]
+        requirements.append("--editable=.[django-redis,embedded,speed,testing]")
         subprocess.run([*install, *target, *requirements], cwd=ROOT, check=True)
         return python
 

@@ -53,7 +53,10 @@ jobs:
           wsl-version: 1
       - run: wsl --exec redis-server --bind 127.0.0.1 --port 16379 --dir /tmp --appendonly yes --daemonize yes
       - run: python -m venv .venv
-      - run: .venv/Scripts/python -m pip install --constraint constraints.txt --editable ".[dev-test]"
+      - run: .venv/Scripts/python -m pip install "pip>=25.1"
+      - run: >-
+          .venv/Scripts/python -m pip install --constraint constraints.txt
+          --editable ".[django-redis,embedded,speed,testing]" --group test
       - run: .venv/Scripts/python -m pytest "@tests/windows/selection.txt"
         env:
           GROUPQUEUE_TEST_REDIS: redis://127.0.0.1:16379/0

@@ -12,6 +12,22 @@ permissions:
   contents: read
 
 jobs:
+  # Everything that a version tag does, except the upload.
+  release:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make release
+        env:
+          REPOSITORY: ${{ github.server_url }}/${{ github.repository }}
+          MANUAL: ${{ vars.MANUAL }}
+
   test-all:
     runs-on: ubuntu-latest
     timeout-minutes: 360

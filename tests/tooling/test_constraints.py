@@ -12,7 +12,8 @@ from packaging.utils import canonicalize_name
 from packaging.version import Version
 
 REPOSITORY = Path(__file__).parents[2]
-PROJECT = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]
+PYPROJECT = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())
+PROJECT = PYPROJECT["project"]
 PYTHON_VERSIONS = [
     classifier.rpartition(" ")[2]
     for classifier in PROJECT["classifiers"]
@@ -45,6 +46,8 @@ def test_every_dependency_is_pinned_to_an_allowed_version(python: str, system: s
     dependencies = list(PROJECT["dependencies"])
     for extra in PROJECT["optional-dependencies"].values():
         dependencies += extra
+    for group in PYPROJECT["dependency-groups"].values():
+        dependencies += [line for line in group if isinstance(line, str)]
 
     for requirement in parse_requirements(dependencies, python, system):
         name = canonicalize_name(requirement.name)

@@ -70,7 +70,9 @@ def test_workflow_has_a_job_for_each_step() -> None:
 def test_actions_run_on_node_24() -> None:
     first_versions = {
         "actions/checkout": 5,
+        "actions/download-artifact": 7,
         "actions/setup-python": 6,
+        "actions/upload-artifact": 6,
         "mamba-org/setup-micromamba": 3,
         "Vampire/setup-wsl": 7,
     }
