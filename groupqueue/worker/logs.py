@@ -45,7 +45,7 @@ _STOP_REASONS = {
     "max_seconds": "it reached the --max-seconds limit",
     "max_messages": "it reached the --max-messages limit",
     "recycling": "it is being replaced",
-    "burst": "no more groups are due (--burst)",
+    "burst": "no more groups are ready (--burst)",
     "quarantine empty": "no more messages are quarantined",
 }
 
