@@ -197,8 +197,8 @@ class Operator:
         self.lose_data()
         self.promises.clear()
         for group, state in self.read().items():
-            assert sorted(state.queued) == sorted(before[group].queued)
-            assert sorted(state.dead) == sorted(before[group].dead)
+            assert sorted(state.queued) == sorted(before[group].queued), (state, before[group])
+            assert sorted(state.dead) == sorted(before[group].dead), (state, before[group])
 
     # The operator -------------------------------------------------------------------------------
 
@@ -254,7 +254,7 @@ class Operator:
         if form.name() in ("redrive", "drop"):
             self.run_jobs()
         elif form.name() == "reschedule":
-            self.tasks.tick.enqueue()  # This moves the messages that are due into their groups.
+            self.tasks.promote()
         after = self.read()
         self.check_action(form.name(), text, click.shown, before, after)
         if form.name() == "redrive" and form.fields["count"]:

@@ -16,6 +16,7 @@ from django.test import Client
 from groupqueue import get_queue
 from tests.durable.conftest import relay
 from tests.management.conftest import QueueHelper
+from tests.shards.conftest import group_in_shard
 from tests.tasks.conftest import Define
 from tests.tasks.operator_model import Operator
 
@@ -46,8 +47,13 @@ SOURCE = """
     def remind(context, number):
         operator.on_call("remind", number, context.task_result.id)
 
-    @task
-    def tick(): ...
+    @task(group="{name}")
+    def tick(name): ...
+
+    def promote():
+        "Publish on every shard, which moves the messages that are due into their groups."
+        for name in tick_groups:
+            tick.enqueue(name)
 
     def remind_later(number):
         remind.using(run_after=timezone.now() + datetime.timedelta(hours=1)).enqueue(number)
@@ -81,7 +87,8 @@ def test_random_actions(  # noqa: PLR0917
 
     generator = random.Random(f"{policy} {shards} {seed}")
     operator = Operator(admin_client, QueueHelper(default_client), generator, lose_data=lose_data)
-    operator.tasks = define(SOURCE, operator=operator, policy=policy)
+    tick_groups = [group_in_shard(shard, shards, "tick") for shard in range(shards)]
+    operator.tasks = define(SOURCE, operator=operator, policy=policy, tick_groups=tick_groups)
 
     operator.play(MOVES)
 
