@@ -10,11 +10,11 @@ from django.conf import settings  # noqa: TID251 - the simulated project's own s
 
 from groupqueue import get_queue
 from groupqueue.exceptions import GroupQueueError
-from proof.simulation import observers, steps
-from proof.simulation.history import NEVER, Control
-from proof.simulation.operators import Operator, reshard
+from proof.simulation import controls, steps
+from proof.simulation.history import NEVER
+from proof.simulation.operators import PAUSED_TOPIC, Operator, reshard
 from proof.simulation.scheduler import Process
-from proof.simulation.steps import ALL_SHARDS, WHOLE_QUEUE, Plan, Step, format_step
+from proof.simulation.steps import ALL_SHARDS, TOPIC, WHOLE_QUEUE, Plan, Step, format_step
 from proof.simulation.tasks import handle_request
 from proof.simulation.workers import Worker
 from proof.simulation.world import ArmedTrap, World
@@ -178,7 +178,7 @@ class Director:
         unsettled = [control for control in current if control.saved_at < NEVER]
         self._world.counts["saved controls"] += len(unsettled)
         while unsettled and self._scheduler.now < deadline:
-            for control in filter(self._is_in_redis, unsettled):
+            for control in filter(partial(controls.is_in_force, self._world), unsettled):
                 control.settled_at = self._scheduler.tick()
             unsettled = [control for control in unsettled if control.settled_at == NEVER]
             if unsettled:
@@ -186,13 +186,6 @@ class Director:
         for control in current:
             control.is_final = control.saved_at < deadline - MAX_CONTROL_SECONDS
             control.replaced_at = self._scheduler.tick()
-
-    def _is_in_redis(self, control: Control) -> bool:
-        shards = observers.list_active_shards(self._world)
-        paused = [observers.has_pause(shard, shard.primary, control) for shard in shards]
-        if not control.is_pause:
-            return not any(paused)
-        return all(paused) if control.subject == WHOLE_QUEUE else any(paused)
 
     def _drain(self) -> None:
         world = self._world
@@ -211,9 +204,11 @@ class Director:
 
     def _unblock(self) -> None:
         queue = get_queue()
-        for shard in observers.list_active_shards(self._world):
-            if shard.primary.read("HEXISTS", f"{shard.prefix}:meta", "stopped"):
+        for shard in self._world.active_shards:
+            if controls.is_set_on(shard, shard.primary, WHOLE_QUEUE):
                 queue.start()
+            if controls.is_set_on(shard, shard.primary, TOPIC):
+                queue.resume_topic(PAUSED_TOPIC)
             for group in filter(None, shard.primary.read("HKEYS", f"{shard.prefix}:paused")):
                 queue.resume(group.decode())
             if shard.primary.read("XLEN", f"{shard.prefix}:dead"):
@@ -225,7 +220,7 @@ class Director:
         if rows:
             return [f"the row of {message.name}" for message in rows]
         leftovers = [f"a lease of {w.process.name}" for w in self._workers.values() if w.is_busy]
-        for shard in observers.list_active_shards(world):
+        for shard in world.active_shards:
             for pattern in ("q:*", "scheduled"):
                 keys = shard.primary.read("KEYS", f"{shard.prefix}:{pattern}")
                 leftovers += sorted(f"the key {key.decode()}" for key in keys)

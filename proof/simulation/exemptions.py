@@ -132,9 +132,14 @@ def _was_running_during_loss(history: History, violation: Violation) -> bool:
     "A group that you let continue without a message gives up that message's place in the order.",
 )
 def _has_given_up_place(history: History, violation: Violation) -> bool:
-    """The later message was claimed after the skip began."""
-    returns = _list_returns(history, violation) if violation.kind == "overtaken" else []
-    return any(action.kind == "skip" for _message, _run, action in returns)
+    """The later message was first claimed after the skip began, and before a redrive had ended."""
+    match violation:
+        case Violation("overtaken", run=Run() as overtaking):
+            return any(
+                action.kind == "skip" and overtaking.claimed_at < _find_redrive(history, action)
+                for _message, _run, action in _list_returns(history, violation)
+            )
+    return False
 
 
 # Controls -------------------------------------------------------------------------------------
@@ -149,7 +154,7 @@ def _has_given_up_place(history: History, violation: Violation) -> bool:
 def _is_control_undone(history: History, violation: Violation) -> bool:
     """The older state precedes a resume. If it precedes a pause, that isn't back yet."""
     match violation:
-        case Violation("control lost", control=Control(is_pause=False) as resume):
+        case Violation("control lost", control=Control(is_set=False) as resume):
             return any(
                 _may_lack(loss, resume.began_at, resume.returned_at) for loss in history.losses
             )
@@ -335,6 +340,25 @@ def _is_in_snapshot(history: History, message: Message, run: Run) -> bool:
         and loss.at < run.claimed_at
         for loss in history.losses
     )
+
+
+def _find_redrive(history: History, skip: Action) -> float:
+    """Return when a skipped message was back at the front of its group, for good.
+
+    A redrive misses a dead letter that Redis has lost, and an older state can undo it.
+    """
+    ends = [
+        redrive.returned_at
+        for redrive in history.actions
+        if redrive.kind == "redrive"
+        and skip.returned_at < redrive.began_at
+        and not any(
+            (skip.began_at < loss.ended_at and loss.at < redrive.returned_at)
+            or _may_lack(loss, redrive.began_at, redrive.returned_at)
+            for loss in history.losses
+        )
+    ]
+    return min(ends, default=NEVER)
 
 
 def _find_detection(history: History, loss: Loss) -> float:

@@ -6,6 +6,8 @@ import math
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from proof.simulation.steps import TOPIC, WHOLE_QUEUE
+
 NEVER = math.inf
 
 
@@ -99,10 +101,10 @@ class Action:
 
 @dataclass
 class Control:
-    """A pause of a group, a stop of the queue, or the removal of either."""
+    """A pause, a stop or a rate limit, or its removal."""
 
     subject: str
-    is_pause: bool
+    is_set: bool
     began_at: float
     returned_at: float = NEVER
     saved_at: float = NEVER
@@ -110,16 +112,18 @@ class Control:
     replaced_at: float = NEVER
     """When the next action on its subject began, or the plan ended."""
     restored_at: list[float] = field(default_factory=list)
-    """The times at which a call has put the pause back into Redis."""
+    """The times at which a call has put it back into Redis."""
     is_final: bool = False
     """Whether it was saved, and still in force when the plan ended."""
     settled_at: float = NEVER
     """When Redis was first seen to agree with it, after the last fault."""
+    mark: str = ""
+    """A part of its value that tells it from the earlier controls of its subject."""
 
-    @property
-    def reason(self) -> str:
-        """A text that identifies the pause in the mirror."""
-        return f"since {self.began_at:.5f}."
+    def blocks(self, message: Message) -> bool:
+        """Return whether the control keeps a message from being claimed."""
+        subjects = (WHOLE_QUEUE, message.group, TOPIC if message.task == "once" else "")
+        return self.is_set and self.subject in subjects
 
 
 class Loss(NamedTuple):

@@ -6,11 +6,10 @@ import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from proof.simulation.database import TABLES
-from proof.simulation.history import NEVER, Control, Send
+from proof.simulation import controls
+from proof.simulation.history import NEVER, Send
 from proof.simulation.scheduler import Process
 from proof.simulation.shards import Primary, Shard
-from proof.simulation.steps import WHOLE_QUEUE
 from proof.simulation.world import World
 
 SENDING_SCRIPTS = ("publish_with", "restore")
@@ -56,20 +55,12 @@ def record_merges(world: World, reply: Any) -> None:
 def record_commit(world: World) -> None:
     """Record the controls that a commit has saved, and the rows that it has deleted."""
     now = world.scheduler.tick()
-    unsaved = [
-        control
-        for control in world.history.controls
-        if control.returned_at < NEVER and control.saved_at == control.replaced_at == NEVER
-    ]
-    if unsaved:
-        mirror = read_mirror(world)
-        for control in unsaved:
-            if control.is_pause:
-                is_saved = control.reason in mirror.get(control.subject, "")
-            else:
-                is_saved = control.subject not in mirror
-            if is_saved:
-                control.saved_at = now
+    for control in world.history.controls:
+        is_awaited = (
+            control.returned_at < NEVER and control.saved_at == control.replaced_at == NEVER
+        )
+        if is_awaited and controls.is_mirrored(world, control):
+            control.saved_at = now
 
     may_prune = world.history.retention < NEVER
     repeatable = [
@@ -85,46 +76,18 @@ def record_commit(world: World) -> None:
 
 
 @contextlib.contextmanager
-def watch_pauses(world: World, script: str, shard: Shard, primary: Primary) -> Iterator[None]:
-    """Record the pauses that a call puts back into Redis."""
-    missing = []
-    if script in CONTROL_SCRIPTS:
-        current = [control for control in world.history.controls if control.replaced_at == NEVER]
-        missing = [c for c in current if c.is_pause and not has_pause(shard, primary, c)]
+def watch_controls(world: World, script: str, shard: Shard, primary: Primary) -> Iterator[None]:
+    """Record the controls that a call puts back into Redis."""
+    candidates = world.history.controls if script in CONTROL_SCRIPTS else []
+    missing = [
+        control
+        for control in candidates
+        if control.is_set
+        and control.replaced_at == NEVER
+        and not controls.is_set_on(shard, primary, control.subject)
+    ]
     yield
     for control in missing:
-        # A stop is only back once every shard has it.
-        others = [other for other in list_active_shards(world) if other is not shard]
-        is_complete = control.subject != WHOLE_QUEUE or all(
-            has_pause(other, other.primary, control) for other in others
-        )
-        if is_complete and has_pause(shard, primary, control):
+        is_back = controls.is_set_on(shard, primary, control.subject)
+        if is_back and controls.is_set_elsewhere(world, shard, control.subject):
             control.restored_at.append(world.scheduler.now)
-
-
-def has_pause(shard: Shard, primary: Primary, control: Control) -> bool:
-    """Return whether a control's subject is paused or stopped on a server."""
-    if control.subject == WHOLE_QUEUE:
-        return primary.read("HGET", f"{shard.prefix}:meta", "stopped") is not None
-    return b"paused" in (primary.read("HGET", f"{shard.prefix}:paused", control.subject) or b"")
-
-
-def list_active_shards(world: World) -> list[Shard]:
-    """Return the shards that the queue is meant to use."""
-    return world.shards[: world.shard_count]
-
-
-def read_mirror(world: World) -> dict[str, str]:
-    """Return the saved pauses by their subjects. A stop only counts if every shard's is saved."""
-    mirror = {}
-    stops = {}
-    for name, value in world.database.select(f"SELECT name, value FROM {TABLES['state']}"):  # noqa: S608
-        kind, subject = name[:1], name[1:].decode()
-        if kind == b"P":
-            mirror[subject] = value
-        elif kind == b"S":
-            stops[subject] = value
-    if stops:
-        values = [stops.get(str(number), "") for number in range(world.shard_count)]
-        mirror[WHOLE_QUEUE] = values[0] if all(values) else ""
-    return mirror

@@ -9,19 +9,21 @@ from django.db import Error, transaction
 
 from groupqueue import DeadLetterFilter, get_queue
 from groupqueue.core.operations.resharding import Resharding
+from groupqueue.core.rate_limits import parse_rate
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.tasks import cancel
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.flows import perform_flow
-from proof.simulation import observers
+from proof.simulation import controls
 from proof.simulation.history import NEVER, Action, Control, Message
 from proof.simulation.scheduler import get_actor
 from proof.simulation.seams.clock import to_datetime
-from proof.simulation.steps import WHOLE_QUEUE, Operate
+from proof.simulation.steps import RATE_PREFIX, TOPIC, WHOLE_QUEUE, Operate
 from proof.simulation.world import World
 
 MAX_ATTEMPTS = 3
 RETRY_SECONDS = 0.5
+PAUSED_TOPIC = "proof.simulation.tasks.once"
 
 
 class Operator:
@@ -84,24 +86,37 @@ class Operator:
     def _pause(self) -> None:
         subject = self._step.subject
         previous = self._get_control()
-        if previous and previous.is_pause and previous.saved_at < NEVER:
+        if previous and previous.is_set and previous.saved_at < NEVER:
             return
-        control = self._add_control(is_pause=True)
+        control = self._add_control(is_set=True)
         if subject == WHOLE_QUEUE:
-            has_changed = self._queue.stop(control.reason)
+            has_changed = self._queue.stop(control.mark)
+        elif subject == TOPIC:
+            has_changed = self._queue.pause_topic(PAUSED_TOPIC, control.mark)
+        elif subject.startswith(RATE_PREFIX):
+            rate = f"{100 + len(self._world.history.controls)}/s"
+            control.mark = str(parse_rate(rate).interval_us)
+            self._queue.set_rate(rate, subject.removeprefix(RATE_PREFIX))
+            has_changed = True
         else:
-            has_changed = self._queue.pause(subject, control.reason)
+            has_changed = self._queue.pause(subject, control.mark)
         self._finish_control(control, is_observable=has_changed)
 
     def _resume(self) -> None:
         subject = self._step.subject
         previous = self._get_control()
-        control = self._add_control(is_pause=False)
-        has_changed = self._queue.start() if subject == WHOLE_QUEUE else self._queue.resume(subject)
-        # The removal is saved when the pause leaves the mirror, so the pause has to be there now.
-        saved = observers.read_mirror(self._world).get(subject, "")
-        is_mirrored = previous is not None and previous.is_pause and previous.reason in saved
-        self._finish_control(control, is_observable=has_changed and is_mirrored)
+        control = self._add_control(is_set=False)
+        if subject == WHOLE_QUEUE:
+            has_changed = self._queue.start()
+        elif subject == TOPIC:
+            has_changed = self._queue.resume_topic(PAUSED_TOPIC)
+        elif subject.startswith(RATE_PREFIX):
+            has_changed = bool(self._queue.set_rate(None, subject.removeprefix(RATE_PREFIX)))
+        else:
+            has_changed = self._queue.resume(subject)
+        # The removal is saved when the control leaves the mirror, so it has to be there now.
+        is_mirrored = previous and previous.is_set and controls.is_mirrored(self._world, previous)
+        self._finish_control(control, is_observable=bool(has_changed and is_mirrored))
 
     def _reshard(self) -> None:
         self._world.shard_count = self._step.value
@@ -153,16 +168,17 @@ class Operator:
         return message
 
     def _get_control(self) -> Control | None:
-        controls = reversed(self._world.history.controls)
+        newest_first = reversed(self._world.history.controls)
         return next(
-            (control for control in controls if control.subject == self._step.subject), None
+            (control for control in newest_first if control.subject == self._step.subject), None
         )
 
-    def _add_control(self, *, is_pause: bool) -> Control:
+    def _add_control(self, *, is_set: bool) -> Control:
         now = self._world.scheduler.tick()
         if previous := self._get_control():
             previous.replaced_at = now
-        control = Control(self._step.subject, is_pause, now)
+        mark = f"since {now:.5f}."
+        control = Control(self._step.subject, is_set, now, mark=mark)
         self._world.history.controls.append(control)
         get_actor().on_redis_call = lambda: self._record_control_call(control)
         return control

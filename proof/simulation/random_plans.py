@@ -13,7 +13,17 @@ from functools import partial
 from typing import NamedTuple, TypeVar, cast
 
 from proof.simulation import steps
-from proof.simulation.steps import ANY, WHOLE_QUEUE, Plan, Role, Setup, Step, TaskName
+from proof.simulation.steps import (
+    ANY,
+    RATE_PREFIX,
+    TOPIC,
+    WHOLE_QUEUE,
+    Plan,
+    Role,
+    Setup,
+    Step,
+    TaskName,
+)
 from proof.simulation.violations import REMOVALS
 
 T = TypeVar("T")
@@ -191,6 +201,8 @@ class _Generator:
             retention=RETENTION_SECONDS if profile == "pruning" else 0,
         )
         self._groups = ["a", "b", "c"][: 3 if self._is_sharded else rng.choice([1, 1, 2])]
+        other = rng.choice([WHOLE_QUEUE, WHOLE_QUEUE, TOPIC, f"{RATE_PREFIX}a"])
+        self._controls = [*self._groups, other]
         self._task = cast("TaskName", rng.choice(self._profile.tasks.split()))
         self._losses = rng.choice(
             ["flush", "flush", "back", "flush back", "flush back split"]
@@ -317,7 +329,7 @@ class _Generator:
             is_back = self._shard_count != self._setup.shards
             self._shard_count = self._setup.shards if is_back else other
             return operate(value=self._shard_count)
-        subjects = [*self._groups, WHOLE_QUEUE] if action in ("pause", "resume") else self._groups
+        subjects = self._controls if action in ("pause", "resume") else self._groups
         subject = "" if action in ("redrive", "drop") else self._pick(subjects)
         return operate(subject)
 

@@ -24,7 +24,10 @@ ActionName = Literal[
 ]  # fmt: skip
 
 ANY = "*"
+# With these, and with a group, `pause` and `resume` choose a control; see controls.py.
 WHOLE_QUEUE = "*"
+TOPIC = "topic"
+RATE_PREFIX = "rate:"
 ALL_SHARDS = -1
 
 

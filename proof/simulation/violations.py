@@ -28,7 +28,7 @@ class Violation:
     text: str
     message: Message | None = None
     run: Run | None = None
-    """The run that shouldn't have happened. If a message was overtaken, the later message's."""
+    """The run that shouldn't have happened. If a message was overtaken, the later one's first."""
     action: Action | None = None
     control: Control | None = None
 
@@ -122,7 +122,7 @@ def _check_order(history: History, message: Message) -> Iterator[Violation]:
                 yield Violation("superseded", text, message, first)
         elif overtaking.committed_at < first.committed_at:
             text = f"{later.name} took effect before {message.name}"
-            yield Violation("overtaken", text, message, overtaking)
+            yield Violation("overtaken", text, message, later.runs[0])
 
 
 def _check_removals(history: History, message: Message) -> Iterator[Violation]:
@@ -172,12 +172,9 @@ def _check_restore_time(history: History, message: Message) -> Iterator[Violatio
 
 
 def _check_claims(history: History, control: Control) -> Iterator[Violation]:
-    if not control.is_pause:
-        return
-    for message in history.messages.values():
+    for message in filter(control.blocks, history.messages.values()):
         for run in message.runs:
-            is_affected = control.subject in ("*", message.group)
-            if is_affected and control.saved_at < run.claimed_at < control.replaced_at:
+            if control.saved_at < run.claimed_at < control.replaced_at:
                 text = (
                     f"{message.name} was claimed, although a pause of {control.subject} was saved"
                 )
@@ -187,7 +184,7 @@ def _check_claims(history: History, control: Control) -> Iterator[Violation]:
 def _check_final_state(history: History, control: Control) -> Iterator[Violation]:
     if not control.is_final:
         return
-    name = f"the saved {'pause' if control.is_pause else 'resume'} of {control.subject}"
+    name = f"the saved {'control' if control.is_set else 'removal'} of {control.subject}"
     calm_since = history.calm_since
     if control.settled_at == NEVER:
         yield Violation("control lost", f"{name} was undone", control=control)

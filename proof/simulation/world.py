@@ -96,6 +96,11 @@ class World:
         self.on_kill: Callable[[Process], None] = lambda _process: None
         self._held_since: dict[str, float] = {}
 
+    @property
+    def active_shards(self) -> list[Shard]:
+        """The shards that the queue is meant to use."""
+        return self.shards[: self.shard_count]
+
     def note(self, text: str) -> None:
         """Add an event to the trace, if there is one."""
         if self.trace is not None and not self.scheduler.is_over:

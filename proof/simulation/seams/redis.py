@@ -63,7 +63,7 @@ def _execute(_node: Node, command: tuple[Any, ...], _confirmation: object = None
 
     def run() -> Any:
         primary = shard.get_primary(actor.process)
-        with observers.watch_pauses(world, script, shard, primary):
+        with observers.watch_controls(world, script, shard, primary):
             reply = primary.call(script, command)
         if world.trace is not None:
             number = world.shards.index(shard)

@@ -35,7 +35,7 @@ def action(kind: str, at: float, *, until: float | None = None, **fields: Any) -
 
 def pause(at: float, **fields: Any) -> Control:
     """Return a pause that is saved a second after it was set."""
-    defaults = {"is_pause": True, "returned_at": at + 0.1, "saved_at": at + 1}
+    defaults = {"is_set": True, "returned_at": at + 0.1, "saved_at": at + 1}
     return Control("a", began_at=at, **defaults | fields)
 
 

@@ -76,7 +76,7 @@ def _running_during_loss(lost_at=8, task="plain"):
     return history(running, action("cancel", 10), Loss(lost_at))
 
 
-@case("skipped message", {"later_at": 9.9}, {"redriven_at": 20.1})
+@case("skipped message", {"later_at": 9.9}, {"later_at": 16.1}, {"redriven_at": 20.1})
 def _skipped(later_at=12, redriven_at=15):
     messages = message("m0", 1, 20), message("m1", 2, later_at)
     return history(*messages, action("skip", 10), action("redrive", redriven_at))
@@ -94,7 +94,7 @@ def _skipped(later_at=12, redriven_at=15):
 )
 def _undone_control(back_to=9, claimed_at=16, restored_at=(), resume_at=12):
     paused = pause(10, restored_at=list(restored_at))
-    resumed = pause(resume_at, is_pause=False, is_final=True)
+    resumed = pause(resume_at, is_set=False, is_final=True)
     return history(message("m0", 1, claimed_at), paused, resumed, Loss(15, back_to))
 
 
