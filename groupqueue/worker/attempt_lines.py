@@ -264,7 +264,7 @@ def _describe_error(
         # The task hasn't run. Only a module that fails on import has frames worth showing.
         cause = None if error._absent_path else get_cause(error)
         traceback = trim_import_traceback(_get_new_traceback(cause, ""))
-        return _Failure(_summarize(get_message(error)), traceback)
+        return _Failure(get_message(error), traceback)  # It may end with advice, so keep it whole.
     summary = _summarize(format_error(error))
     traceback = _get_new_traceback(error, name)
     if not traceback:

@@ -141,7 +141,7 @@ def test_import_that_needs_a_server_is_repeated_silently(site: Site) -> None:
 @pytest.mark.parametrize(
     ("edited", "explanation"),
     [
-        ("def send_parcel(number): ...", 'does not define a "ship"'),
+        ("def send_parcel(number): ...", "'shop.tasks.ship' cannot be imported"),
         pytest.param("def ship(number, carrier): ...", "argument: 'carrier'", marks=extended),
     ],
     ids=["renamed", "new argument"],
@@ -160,6 +160,7 @@ def test_calls_wait_for_a_task_that_has_changed(site: Site, edited: str, explana
     assert log.count(explanation) == log.count("  waiting  ") == 1
     assert "Traceback" not in log
     assert "attempt" not in log
+    assert "…" not in log
 
 
 @extended
