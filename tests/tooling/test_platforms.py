@@ -42,8 +42,8 @@ def test_tests_that_use_a_linux_feature_are_marked() -> None:
         if not LINUX_FEATURE.search(source):
             continue
         lines = source.splitlines()
-        for node in ast.walk(ast.parse(source)):
-            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+        for node in ast.parse(source).body:  # A nested function is a part of its test.
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
                 body = "\n".join(lines[node.lineno : node.end_lineno])
                 is_marked = "requires_linux" in "".join(map(ast.unparse, node.decorator_list))
                 if LINUX_FEATURE.search(body) and not is_marked:

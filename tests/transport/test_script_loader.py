@@ -102,6 +102,8 @@ def test_constants_match_their_python_counterparts():
         "CHANGE_REDRIVEN_TO_TAIL": "T",
         "CHANGE_DEAD": "D",
         "CHANGE_EDITED": "E",
+        "CHANGE_ORDERED": "O",
+        "HALT_REDRIVEN": "redriven",
         "CHANGE_ID_START": durable._ID_START + 1,
         "CHANGE_HEADER_LENGTH": durable._DETAIL_START,
         "CONTROL_STOP": "S",

@@ -179,9 +179,8 @@ def decode_explanation(reply: Any, shard: int | None = None, registry: Any = Non
 
 def is_halted_by_later_message(view: GroupView) -> bool:
     """Return whether a group's halt and error aren't its head's, which was redriven afterwards."""
-    return (
-        view.state == "halted" and view.held_reason == "redriven"
-    )  # HALT_REDRIVEN in the scripts.
+    # The scripts call this reason HALT_REDRIVEN.
+    return view.state == "halted" and view.held_reason == "redriven"
 
 
 def describe_state(view: GroupView) -> str:

@@ -201,7 +201,8 @@ async def test_dead_letter_includes_error_and_counters(shard: Shard):
 
     assert await shard.transport.settle(Settlement.dead(lease, "rejected", "boom: ü")) == 1
 
-    [(_, dead_letter)] = shard.redis.xrange(shard.named("dead"))
+    [(entry_id, dead_letter)] = shard.redis.xrange(shard.named("dead"))
+    assert 0 < int(dead_letter.pop(b"order")) // 1000 <= int(entry_id.partition(b"-")[0]) + 1
     assert dead_letter == {
         b"group": b"group",
         b"tier": b"3",
