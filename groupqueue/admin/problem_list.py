@@ -75,5 +75,9 @@ def _get_hints() -> dict[str, str]:
         "group-paused": _("Choose “Resume” on the group's page to deliver its messages."),
         "timed-out": _("The group's page shows where it hung. Fix that, or raise its timeout."),
         "schedule-failed": _("Fix the cause, then choose “Redrive” or “Delete” on its page."),
-        "outbox-refused": _("Choose “Retry” or “Delete” on the Outbox page."),
+        "outbox-refused": _(
+            "To run them, choose “Retry” on the Outbox page once their keys have expired. If they"
+            " only repeat an event with changed content, choose “Delete”, and set DEDUP_BY to 'key'"
+            " to ignore future repeats."
+        ),
     }

@@ -9,12 +9,16 @@ from typing import Any
 
 import pytest
 import redis
+from django.test import Client
+from django.urls import reverse
 
 from groupqueue import get_queue, handler, publish, registry
 from groupqueue.reports.problems import find_problems
+from groupqueue.testing import run_until_empty
 from support.servers import Server
 from tests.configuration import configure_queue
 from tests.management.conftest import run_cli
+from tests.tasks import shop
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("default_client")]
 
@@ -70,6 +74,26 @@ def test_rejected_outbox_row(settings: Any, default_client: redis.Redis, choice:
     follow("outbox-refused", ["retry", "drop"].index(choice))
 
     assert "outbox-refused" not in read_problems()
+
+
+def test_repeated_webhook_with_a_changed_field(settings: Any, admin_client: Client) -> None:
+    configure_queue(settings, OUTBOX=True, DURABLE=True)
+    dashboard = reverse("admin:groupqueue_groupqueue_changelist")
+    receive = shop.note.using(dedup_key="evt-9")
+    original = receive.enqueue(1)
+    receive.enqueue(2)
+    assert "DEDUP_BY to 'key'" in read_problems()["outbox-refused"]["hint"]
+    assert "DEDUP_BY" in admin_client.get(dashboard).content.decode()
+
+    configure_queue(settings, DEDUP_BY="key")
+    with pytest.raises(AssertionError, match="rejected by the queue: 1"):
+        follow("outbox-refused", 0)  # The setting doesn't apply to this row, and its key is taken.
+    follow("outbox-refused", 1)
+    repeat = receive.enqueue(3)
+
+    assert "outbox-refused" not in read_problems()
+    assert repeat.id == original.id
+    assert run_until_empty().processed == 1
 
 
 def test_kept_rows_without_durable(settings: Any) -> None:

@@ -46,7 +46,11 @@ def check_outbox(
         yield from _check_kept_rows(config.name, status, snapshot)
     if outbox.refused:
         text = _("outbox messages rejected because of dedup key conflicts: %s")
-        hint = _("Retry them with %(retry)s or delete them with %(drop)s.") % {
+        hint = _(
+            "To run them, use %(retry)s once their keys have expired. If they only repeat an event"
+            " with changed content, delete them with %(drop)s, and set DEDUP_BY to 'key' to ignore"
+            " future repeats."
+        ) % {
             "retry": format_command(config.name, "relay --rejected retry"),
             "drop": format_command(config.name, "relay --rejected drop"),
         }
