@@ -1,34 +1,21 @@
 """Build a project from the Celery migration guide, and run it with real workers."""
 
 import ast
-from pathlib import Path
 
 import pytest
 import redis
 
 from support.servers import Server
+from tests.docs.celery_guide import FILES, GUIDE, write_guide
 from tests.docs.project import Project
 from tests.markdown import DOCS, Block, blocks, section
 
 pytestmark = pytest.mark.timeout(600)
 
-GUIDE = DOCS / "how-to/migrate-from-celery.md"
-FILES = Path(__file__).parent / "celery_guide"
-
-# Celery isn't a test dependency.
-CELERY_APP = """# mysite/celery.py
-from types import SimpleNamespace
-
-app = SimpleNamespace(task=lambda name: lambda function: function)
-"""
-
 
 @pytest.fixture
 def shop(project: Project, default_client: redis.Redis, default_server: Server) -> Project:
-    project.create_from_manual()
-    project.environment["REDIS_URL"] = default_server.url
-    project.write(Block("python", CELERY_APP), *blocks(GUIDE.read_text(), "python"))
-    (project.directory / "shop/bank.py").write_text((FILES / "bank.py").read_text())
+    write_guide(project, default_server)
     return project
 
 

@@ -10,7 +10,7 @@ from django.dispatch import receiver
 from groupqueue.tasks import compat, task
 
 
-@task(timeout=0.1, group="order:hung", on_exhausted="dead_letter_group")
+@task(timeout=0.1, group="order-hung", on_exhausted="dead_letter_group")
 def hang():
     threading.Event().wait()
 
