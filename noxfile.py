@@ -78,6 +78,7 @@ SMOKE = (
     "tests/core/test_periodic_schedules.py",
     "tests/core/test_text_formatting.py",
     "tests/core/test_transient_errors.py",
+    "tests/docs/test_production.py::test_manual_can_be_followed_in_one_project",
     "tests/integrations",
     "tests/management/test_inspection.py",
     "tests/security/test_tls.py",

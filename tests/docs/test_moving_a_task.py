@@ -16,7 +16,7 @@ OLD_TASKS = """# store/tasks.py
 from groupqueue.tasks import task
 
 @task(concurrency=2)
-def export(report_id): ...
+def print_labels(number): ...
 """
 RUN = """
 from groupqueue.testing import run_until_empty
@@ -34,17 +34,21 @@ def test_waiting_calls_run_after_their_app_is_renamed(
     tasks = 'TASKS = {"default": {"BACKEND": "groupqueue.tasks.GroupQueueBackend"}}\n'
     project.write(Block("python", OLD_TASKS))
     project.write(Block("python", f'{settings}{tasks}INSTALLED_APPS.append("store")\n'))
-    old_id = project.shell("from store.tasks import export; print(export.enqueue(1).id)").strip()
+    old_id = project.shell(
+        "from store.tasks import print_labels; print(print_labels.enqueue(1).id)"
+    ).strip()
 
     alias, loader, moved = blocks(section(DOCS / "how-to" / "tasks.md", "Moving a task"), "python")
     project.write(Block("python", f'{settings}INSTALLED_APPS.remove("store")\n'), alias, moved)
     assert "tasks.md#moving-a-task" in project.shell(RUN.format(advance="False"))
     project.write(loader)
-    project.shell("from shop.tasks import export; export.enqueue(2)")
+    project.shell("from shop.tasks import print_labels; print_labels.enqueue(2)")
 
     command = "django-admin group_queues groups --json --settings mysite.settings"
     groups = {row["group"] for row in json.loads(project.run(command))["groups"]}
-    assert groups == {"groupqueue:concurrency:store.tasks.export"}
+    assert groups == {"groupqueue:concurrency:store.tasks.print_labels"}
     assert project.shell(RUN.format(advance="True")).split() == ["2"]
-    status = f"from shop.tasks import export; print(export.get_result({old_id!r}).status)"
+    status = (
+        f"from shop.tasks import print_labels; print(print_labels.get_result({old_id!r}).status)"
+    )
     assert project.shell(status).strip() == "SUCCESSFUL"

@@ -1,7 +1,8 @@
-"""Follow the manual in one project, from the README to production and tests."""
+"""Follow the README and the six starting pages in one project."""
 
 from __future__ import annotations
 
+import ast
 import re
 from pathlib import Path
 
@@ -15,8 +16,12 @@ from tests.docs.project import SETTINGS_BLOCK, Project
 from tests.markdown import DOCS, README, Block, blocks, section
 
 TUTORIAL = tutorial.PAGE
-PRODUCTION = DOCS / "production.md"
+TASKS = DOCS / "how-to/tasks.md"
+RETRIES = DOCS / "how-to/retries.md"
 TESTING = DOCS / "how-to/testing.md"
+PRODUCTION = DOCS / "production.md"
+ADMIN = DOCS / "operations/admin.md"
+STARTING_PAGES = [TUTORIAL, TASKS, RETRIES, TESTING, PRODUCTION, ADMIN]
 EXPORT = DOCS / "recipes/export-page.md"
 
 OPEN_ADMIN = """
@@ -42,6 +47,46 @@ TableRelay("default", "default", "worker").poll(leader_only=False)
 """
 
 PLACE_ORDER = 'from shop.orders import place_order; place_order(4, 10, "EUR")'
+BURST = "python manage.py run_group_workers --burst"
+
+CALL_THE_OTHER_TASKS = """
+from django.test import RequestFactory
+from shop import models, tasks, views
+views.return_order(RequestFactory().post("/"), 21)
+tasks.notify_warehouse.enqueue(17)
+tasks.print_labels.enqueue(17)
+tasks.send_mailing.enqueue(models.Mailing.objects.create(last_user_id=1000).pk)  # Mails nobody.
+"""
+
+FAIL_TASKS = """
+from pathlib import Path
+from shop import tasks
+Path("upload").write_bytes(b"\\xff")
+tasks.import_upload.enqueue(name="upload")
+tasks.reserve.enqueue(1, seats=5)
+tasks.send_newsletter.enqueue(404)
+"""
+
+OPEN_WELCOME_MAIL = """
+from django.contrib.auth.models import User
+from django.test import Client
+from shop.tasks import send_welcome
+result = send_welcome.enqueue("ada@example.com")
+client = Client()
+client.force_login(User.objects.get())
+print(client.get("/admin/groupqueue/groupqueue/message/", {"id": result.id}).content.decode())
+"""
+
+
+def test_index_lists_the_starting_pages() -> None:
+    listed = re.findall(r"(?m)^\d\. \[.+?\]\((.+?)\)", section(DOCS / "index.md", "Start here"))
+
+    assert [DOCS / path for path in listed] == STARTING_PAGES
+
+
+@pytest.mark.parametrize("page", [README, *STARTING_PAGES], ids=lambda page: page.stem)
+def test_an_order_has_one_group_name(page: Path) -> None:
+    assert set(re.findall(r"\border([-:_./])[{\d]", page.read_text())) <= {"-"}
 
 
 def test_pages_print_the_same_settings() -> None:
@@ -87,8 +132,12 @@ def test_manual_can_be_followed_in_one_project(
 
     _follow_readme(project)
     _follow_tutorial(project)
+    _follow_tasks_page(project)
+    _follow_retries_page(project)
+    _follow_testing_page(project)
     _follow_production_page(project, server)
-    _follow_testing_page_and_export_recipe(project)
+    _follow_admin_page(project)
+    _follow_export_recipe(project)
 
 
 def _follow_readme(project: Project) -> None:
@@ -151,6 +200,39 @@ def _assert_prints(output: str, heading: str, *, order: int) -> None:
         assert tutorial.normalize(output, only=pattern) == expected
 
 
+def _follow_tasks_page(project: Project) -> None:
+    shell_input = _add_files(project, TASKS)
+    for command in _get_commands(TASKS, "Long tasks"):
+        project.run(command)
+
+    assert "'JPY'" in project.shell(shell_input + CALL_THE_OTHER_TASKS)
+
+    outcomes = _get_outcomes(project.run(BURST, with_stderr=True))
+    in_order = [name for name, group, _outcome in outcomes if group == "order-17"]
+    assert in_order == ["refund", "close_order", "remind"]
+    assert [outcome for _name, _group, outcome in outcomes] == ["succeeded"] * 10
+
+
+def _follow_retries_page(project: Project) -> None:
+    assert not _add_files(project, RETRIES)
+    project.shell(FAIL_TASKS)
+
+    outcomes: set[tuple[str, str]] = set()
+    while ("import_upload", "dead") not in outcomes:  # A burst may end before a retry is due.
+        output = project.run(BURST, with_stderr=True)
+        outcomes |= {(name, outcome) for name, _group, outcome in _get_outcomes(output)}
+
+    assert {("reserve", "declined"), ("send_newsletter", "succeeded")} < outcomes
+    assert not (project.directory / "upload").exists()
+    project.run("python manage.py group_queues drop --topic shop.tasks.import_upload --yes")
+
+
+def _follow_testing_page(project: Project) -> None:
+    assert not _add_files(project, TESTING)
+
+    _assert_tests_pass(project, TUTORIAL, TESTING)
+
+
 def _follow_production_page(project: Project, server: Server) -> None:
     migrate, check, worker, _doctor = _get_commands(PRODUCTION, "Start the workers")
     [strict_doctor] = _get_commands(PRODUCTION, "Alerts")
@@ -169,20 +251,64 @@ def _follow_production_page(project: Project, server: Server) -> None:
 
     printed = re.findall(r"(?m)^(?:Charged|Shipped) .*", output)
     assert printed == ["Charged 10.00 euros for order 4", "Shipped order 4"]
+
+
+def _follow_admin_page(project: Project) -> None:
+    custom_site = _add_files(project, ADMIN)
+    hosts = '# mysite/settings.py, at the end\nALLOWED_HOSTS = ["testserver"]\n'
+    project.write(Block("python", hosts))
+    create_site = "from django.contrib.admin import AdminSite\nsite = AdminSite()\n"
+
+    page = project.shell(OPEN_WELCOME_MAIL + create_site + custom_site)
+
+    assert "send_welcome(" in page
+    assert "ada@example.com" not in page
+
+
+def _follow_export_recipe(project: Project) -> None:
     del project.environment["REDIS_URL"]
-
-
-def _follow_testing_page_and_export_recipe(project: Project) -> None:
-    text = TESTING.read_text() + EXPORT.read_text()
+    text = EXPORT.read_text()
     project.write(*blocks(text, "python"))
     [template] = blocks(text, "html+django")
     path = project.directory / template.text.split()[1]  # From the opening comment.
     path.parent.mkdir(parents=True)
     path.write_text(template.text)
 
+    _assert_tests_pass(project, TUTORIAL, TESTING, EXPORT)
+
+
+def _add_files(project: Project, page: Path) -> str:
+    """Add a page's examples to their files, and return those that are meant for the shell."""
+    examples = blocks(page.read_text(), "python")
+    for example in examples:
+        if example.path:
+            path = project.directory / example.path
+            earlier = _get_defined_names(path.read_text()) if path.exists() else set()
+            replaced = (
+                earlier & _get_defined_names(example.text) if example.is_appended else earlier
+            )
+            assert not replaced, f"{page.name} replaces {replaced} in {example.path}"
+            # Project.write() would hide this import's failure on Django 5.2.
+            assert "from django.tasks" not in example.text
+            project.write(example)
+    return "".join(example.text for example in examples if not example.path)
+
+
+def _get_defined_names(source: str) -> set[str]:
+    kinds = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
+    return {node.name for node in ast.parse(source).body if isinstance(node, kinds)}
+
+
+def _get_outcomes(output: str) -> list[tuple[str, str, str]]:
+    """Return the task's name, the group and the outcome from each line that a worker printed."""
+    pattern = r"(?m)^[\d:]+ +shop\.tasks\.(\w+) +(.*?) *\b(succeeded|failed|declined|halted|dead)\b"
+    return re.findall(pattern, output)
+
+
+def _assert_tests_pass(project: Project, *pages: Path) -> None:
     output = project.run("python manage.py test")
 
-    count = (TUTORIAL.read_text() + text).count("    def test_")
+    count = sum(page.read_text().count("    def test_") for page in pages)
     assert f"Found {count} test(s)" in output
 
 

@@ -31,11 +31,16 @@ def write_examples(page: Path, directory: Path) -> None:
     """Write a page's examples to a package of their own, after those of the README."""
     package = re.sub(r"\W", "_", f"page_{page.relative_to(ROOT).with_suffix('')}".lower())
     examples = blocks(page.read_text("utf-8"), "python")
+    if page == DOCS / "how-to/tasks.md":  # It uses the tutorial's tasks.
+        examples = [*blocks((DOCS / "tutorial.md").read_text("utf-8"), "python"), *examples]
     if page != README:
         examples = [*blocks(README.read_text("utf-8"), "python"), *examples]
     sources: dict[str, str] = {}
     for example in examples:
-        path = example.path or "shop/tasks.py"  # A fragment uses the page's tasks.
+        # A fragment uses the page's tasks, and may import them.
+        path = example.path or (
+            "shop/shell.py" if "from shop." in example.text else "shop/tasks.py"
+        )
         is_new_file = example.path and not example.is_appended
         sources[path] = ("" if is_new_file else sources.get(path, "")) + example.text
 
@@ -60,8 +65,8 @@ def test_examples_pass_mypy(tmp_path: Path) -> None:
     # This shows that the tasks' types are known.
     (tmp_path / "control.py").write_text(
         "from typing import assert_type\n"
-        "from page_docs_how_to_tasks.shop.tasks import ship\n"
-        "assert_type(ship.apply(order_id=17).errors[-1].message, str)\n"
+        "from page_docs_how_to_tasks.shop.tasks import refund\n"
+        "assert_type(refund.apply(17, cents=250).errors[-1].message, str)\n"
     )
 
     command = [sys.executable, "-m", "mypy", "."]

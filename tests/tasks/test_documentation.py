@@ -43,18 +43,19 @@ def test_options_table_matches_defaults() -> None:
 @pytest.mark.usefixtures("default_client")
 def test_examples_run(define: Define) -> None:
     definitions, calls, *_ = blocks(PAGE.read_text(), "python")
-    shop = define(definitions.text)
+    shop = define(definitions.text, "shop.tasks")
 
-    result = calls.run(charge=shop.charge, ship=shop.ship)["result"]
+    result = calls.run()["result"]
 
     assert run_until_empty().processed == 2
-    assert shop.ship.get_result(result.id).status == "SUCCESSFUL"
+    assert shop.close_order.get_result(result.id).status == "SUCCESSFUL"
 
 
 @pytest.mark.usefixtures("default_client")
 def test_example_of_argument_types_runs(define: Define, finished: list[Any]) -> None:
-    [example] = [block for block in blocks(PAGE.read_text(), "python") if "Decimal" in block.text]
-    define(example.text)
+    definition, call = blocks(section(PAGE, "Task arguments"), "python")
+    define(definition.text, "shop.tasks")
+    call.run()
 
     run_until_empty()
 
@@ -67,12 +68,12 @@ def test_example_view_enqueues_its_task(define: Define, rf: RequestFactory) -> N
     shop = define(blocks(PAGE.read_text(), "python")[0].text)
     [view] = blocks(section(PAGE, "Enqueuing in a transaction"), "python")
     with mock.patch.dict(sys.modules, {"shop.tasks": shop}):
-        pay = view.run()["pay"]
+        return_order = view.run()["return_order"]
 
-    task_id = json.loads(pay(rf.post("/"), 17).content)["task"]
+    task_id = json.loads(return_order(rf.post("/"), 17).content)["task"]
     run_until_empty()
 
-    assert shop.charge.get_result(task_id).return_value == "order 17 has paid 2.50"
+    assert shop.refund.get_result(task_id).return_value == "order 17 gets back 2.50"
 
 
 @pytest.mark.usefixtures("default_client")

@@ -24,25 +24,26 @@ PATH = "tests.jobs.charge"
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.usefixtures("default_client")
 @pytest.mark.parametrize("keyword", ["def", "async def"])
-def test_manual_hides_the_card(
+def test_manual_hides_the_address(
     define: Define, settings: Any, admin_client: Client, keyword: str
 ) -> None:
     example = blocks(section(DOCS / "operations/admin.md", "Permissions"), "python")[0]
     queues = {"default": dict(settings.GROUPQUEUE["default"])}
     example.run(GROUPQUEUE=queues)
     settings.GROUPQUEUE = queues
-    charge = define(f"@task\n{keyword} charge(order, card): ...", "shop.tasks").charge
+    shop = define(f"@task\n{keyword} send_welcome(order, address): ...", "shop.tasks")
+    address = "ada@example.com"
     ids = [
-        charge.enqueue("order-17", CARD).id,
-        charge.enqueue("order-17", card=CARD).id,
-        publish("orders.paid", {"order": "order-17", "card": CARD}, group="paid"),
+        shop.send_welcome.enqueue("order-17", address).id,
+        shop.send_welcome.enqueue("order-17", address=address).id,
+        publish("orders.shipped", {"order": "order-17", "address": address}, group="shipped"),
     ]
 
     for message_id in ids:
         page = admin_client.get(admin_url("message"), {"id": message_id}).content.decode()
         for text in (page, run_cli("message", message_id, "--payloads").stdout):
             assert "order-17" in text
-            assert CARD not in text
+            assert address not in text
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from django.core.management import call_command
 from django.db import transaction
 from django.utils import timezone
 from outbox.tasks import sign_up
-from retries.tasks import import_upload, send_invoice, send_newsletter, send_receipt
+from retries.tasks import import_upload, send_invoice, send_newsletter, send_welcome
 
 from groupqueue import get_queue
 from groupqueue.outbox.models import OutgoingMessage
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize(
     ("task", "error", "attempts"),
     [
-        (send_receipt, ValueError, 10),
+        (send_welcome, ValueError, 10),
         (send_invoice, ValueError, 1),
         (send_invoice, PermissionError, 20),
     ],
