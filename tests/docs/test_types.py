@@ -34,13 +34,13 @@ def write_examples(page: Path, directory: Path) -> None:
     if page == DOCS / "how-to/tasks.md":  # It uses the tutorial's tasks.
         examples = [*blocks((DOCS / "tutorial.md").read_text("utf-8"), "python"), *examples]
     if page != README:
-        examples = [*blocks(README.read_text("utf-8"), "python"), *examples]
+        readme_files = [block for block in blocks(README.read_text("utf-8")) if block.path]
+        examples = [*readme_files, *examples]
     sources: dict[str, str] = {}
-    for example in examples:
-        # A fragment uses the page's tasks, and may import them.
-        path = example.path or (
-            "shop/shell.py" if "from shop." in example.text else "shop/tasks.py"
-        )
+    for number, example in enumerate(examples):
+        # A fragment uses the page's tasks. If it imports them, it needs a module of its own.
+        imports_tasks = "from shop.tasks import" in example.text
+        path = example.path or (f"shop/shell_{number}.py" if imports_tasks else "shop/tasks.py")
         is_new_file = example.path and not example.is_appended
         sources[path] = ("" if is_new_file else sources.get(path, "")) + example.text
 
