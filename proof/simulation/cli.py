@@ -28,7 +28,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     is_default = not (options.plan or options.saved or options.small or _selects_seeds(options))
     paths = [find_plan(name) for name in options.plan]
     if options.saved or is_default:
-        paths += list_saved_plans()
+        paths += [*list_worlds().values(), *list_saved_plans()]
     try:
         saved = {path.stem: read_plan(path) for path in paths}
     except InvalidPlan as error:
@@ -68,7 +68,7 @@ def _create_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m proof.simulation", description=__doc__)
     add = parser.add_argument
     add("--plan", action="append", default=[], help="run a saved plan, by its name or path")
-    add("--saved", action="store_true", help="run all saved plans")
+    add("--saved", action="store_true", help="run all saved plans, and each small world as it is")
     add(
         "--small",
         nargs="?",

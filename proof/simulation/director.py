@@ -168,24 +168,26 @@ class Director:
         world.record_disturbance(since=began_at)
 
     def _watch_controls(self) -> None:
-        """Record when Redis agrees with each saved control."""
-        history = self._world.history
-        current = [control for control in history.controls if control.replaced_at == NEVER]
-        if not current:
+        """Wait for the last controls to be saved, and record when Redis agrees with each."""
+        world = self._world
+        final = [control for control in world.history.controls if control.replaced_at == NEVER]
+        if not final:
             return
         self._scheduler.sleep(4)  # A relay may be about to undo what is correct now.
         deadline = self._scheduler.now + MAX_CONTROL_SECONDS
-        unsettled = [control for control in current if control.saved_at < NEVER]
-        self._world.counts["saved controls"] += len(unsettled)
-        while unsettled and self._scheduler.now < deadline:
-            for control in filter(partial(controls.is_in_force, self._world), unsettled):
-                control.settled_at = self._scheduler.tick()
-            unsettled = [control for control in unsettled if control.settled_at == NEVER]
-            if unsettled:
-                self._scheduler.sleep(2)
-        for control in current:
-            control.is_final = control.saved_at < deadline - MAX_CONTROL_SECONDS
+        while self._scheduler.now < deadline:
+            for control in final:
+                is_awaited = control.saved_at < NEVER and control.settled_at == NEVER
+                if is_awaited and controls.is_in_force(world, control):
+                    control.settled_at = self._scheduler.tick()
+            expected = filter(world.history.must_survive, final)
+            if all(control.settled_at < NEVER for control in expected):
+                break
+            self._scheduler.sleep(2)
+        for control in final:
+            control.is_final = True
             control.replaced_at = self._scheduler.tick()
+        world.counts["saved controls"] += sum(control.saved_at < NEVER for control in final)
 
     def _drain(self) -> None:
         world = self._world
@@ -223,7 +225,7 @@ class Director:
         for shard in world.active_shards:
             for pattern in ("q:*", "scheduled"):
                 keys = shard.primary.read("KEYS", f"{shard.prefix}:{pattern}")
-                leftovers += sorted(f"the key {key.decode()}" for key in keys)
+                leftovers += sorted(f"the key {key!r}" for key in keys)
             if shard.primary.read("XLEN", f"{shard.prefix}:dead"):
                 leftovers.append("a dead letter")
         return leftovers

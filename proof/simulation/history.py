@@ -114,7 +114,7 @@ class Control:
     restored_at: list[float] = field(default_factory=list)
     """The times at which a call has put it back into Redis."""
     is_final: bool = False
-    """Whether it was saved, and still in force when the plan ended."""
+    """Whether it was still in force when the plan ended."""
     settled_at: float = NEVER
     """When Redis was first seen to agree with it, after the last fault."""
     mark: str = ""
@@ -171,3 +171,8 @@ class History:
     def calm_since(self) -> float:
         """When the last fault ended."""
         return max((period.ended_at for period in self.disturbances), default=0.0)
+
+    def must_survive(self, control: Control) -> bool:
+        """Return whether a control has been saved, or no loss can have kept it from being saved."""
+        is_undisturbed = all(loss.ended_at < control.began_at for loss in self.losses)
+        return control.saved_at < NEVER or (control.returned_at < NEVER and is_undisturbed)

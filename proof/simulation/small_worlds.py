@@ -34,16 +34,16 @@ LOSSES: dict[str, Step] = {
 }
 
 
-def list_worlds() -> list[str]:
-    """Return the names of the small worlds."""
-    return sorted(path.stem for path in FOLDER.glob("*.plan"))
+def list_worlds() -> dict[str, Path]:
+    """Return the files of the small worlds, by name."""
+    return {path.stem: path for path in sorted(FOLDER.glob("*.plan"))}
 
 
 def list_plans(simulator: Simulator, names: Iterable[str]) -> list[tuple[str, Plan]]:
     """Return the label and plan of each run, in an order whose every part is a fair sample."""
     plans = []
     for name in names:
-        world = read_plan(FOLDER / f"{name}.plan")
+        world = read_plan(list_worlds()[name])
         for index, trap in find_traps(world, simulator.run(world).points):
             for variant, plan in vary(world, index, trap):
                 plans.append((f"{name} step {index} {format_step(trap)} {variant}", plan))

@@ -10,7 +10,7 @@ from proof.simulation.history import NEVER, Action, Control, History, Message, R
 
 Kind = Literal[
     "lost", "twice", "uncommitted", "declined", "overtaken", "superseded", "repeated", "revived",
-    "early", "unpaused", "control lost", "late", "stuck", "error",
+    "early", "unpaused", "unsaved", "control lost", "late", "stuck", "error",
 ]  # fmt: skip
 
 REMOVALS = ("cancel", "unschedule", "purge", "drop", "skip")
@@ -131,10 +131,11 @@ def _check_removals(history: History, message: Message) -> Iterator[Violation]:
         if not is_removed or message.name not in action.targets:
             continue
         until = _find_next_redrive(history, action) if action.kind == "skip" else NEVER
-        for run in message.effects:
+        for run in message.runs:
             # The other actions don't claim to stop a message that has been claimed.
-            if action.kind == "cancel" or action.returned_at < run.claimed_at < until:
-                text = f"{message.name} took effect, although {action.kind} had succeeded"
+            must_not_commit = action.kind == "cancel" and run.committed_at < NEVER
+            if must_not_commit or action.returned_at < run.claimed_at < until:
+                text = f"{message.name} ran, although {action.kind} had succeeded"
                 yield Violation("revived", text, message, run, action)
 
 
@@ -182,12 +183,14 @@ def _check_claims(history: History, control: Control) -> Iterator[Violation]:
 
 
 def _check_final_state(history: History, control: Control) -> Iterator[Violation]:
-    if not control.is_final:
+    if not (control.is_final and history.must_survive(control)):
         return
-    name = f"the saved {'control' if control.is_set else 'removal'} of {control.subject}"
+    name = f"the {'control' if control.is_set else 'removal'} of {control.subject}"
     calm_since = history.calm_since
-    if control.settled_at == NEVER:
-        yield Violation("control lost", f"{name} was undone", control=control)
+    if control.saved_at == NEVER:
+        yield Violation("unsaved", f"{name} was never saved in the database")
+    elif control.settled_at == NEVER:
+        yield Violation("control lost", f"{name} was saved, and then undone", control=control)
     elif control.settled_at > calm_since + MAX_RESTORE_SECONDS:
-        text = f"{name} was only restored after {control.settled_at - calm_since:.0f} s"
+        text = f"{name} was only in place after {control.settled_at - calm_since:.0f} s"
         yield Violation("late", text, control=control)

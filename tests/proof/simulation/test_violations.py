@@ -7,7 +7,7 @@ from typing import get_args
 import pytest
 
 from proof.simulation.checker import check
-from proof.simulation.history import NEVER, History, Run, Send
+from proof.simulation.history import NEVER, History, Loss, Run, Send
 from proof.simulation.violations import Kind
 from tests.proof.simulation.histories import action, history, message, pause
 
@@ -39,6 +39,7 @@ INVALID = {
     "deleted row": ("repeated", history(message("m0", 1, 2, 5, task="plain", deleted_at=4))),
     "cancelled": ("revived", history(message("m0", 1, 2), action("cancel", 3))),
     "purged": ("revived", history(message("m0", 1, 5), action("purge", 3))),
+    "started after a purge": ("revived", history(message("m0", 1, Run(5, 5)), action("purge", 3))),
     "skipped": ("revived", history(message("m0", 1, 5), action("skip", 3), repaired_at=6)),
     "delayed": ("early", history(message("m0", 1, 4, due_at=5))),
     "rescheduled": (
@@ -46,6 +47,7 @@ INVALID = {
         history(message("m0", 1, 6, due_at=5), action("reschedule", 2, due_at=9)),
     ),
     "paused": ("unpaused", history(message("m0", 1, 5), pause(2))),
+    "pause is never saved": ("unsaved", history(pause(2, is_final=True, saved_at=NEVER))),
     "pause is gone": ("control lost", history(pause(2, is_final=True))),
     "pause is back late": ("late", history(pause(2, is_final=True, settled_at=16))),
     "restored late": ("late", history(message("m0", 1, 17, sends=[Send(15, 16, is_restore=True)]))),
@@ -64,6 +66,7 @@ VALID = {
     "claimed before a purge": history(message("m0", 1, Run(2, 2, 6)), action("purge", 3)),
     "redriven": history(message("m0", 1, 7), action("skip", 3), action("redrive", 5)),
     "pause isn't saved yet": history(message("m0", 1, 2.5), pause(2)),
+    "lost before it was saved": history(pause(2, is_final=True, saved_at=NEVER), Loss(3)),
     "resumed": history(message("m0", 1, 6), pause(2, replaced_at=5)),
 }
 
