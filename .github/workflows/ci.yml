@@ -18,7 +18,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        step: [lint, docs, corners, browser, quick, slow]
+        step: [lint, docs, corners, simulate, browser, quick, slow]
     runs-on: ubuntu-latest
     timeout-minutes: 90
     container:
@@ -34,6 +34,10 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
       - run: .ci/run ${{ matrix.step }}
+      - if: failure()
+        uses: ./.github/actions/evidence
+        with:
+          name: ${{ matrix.step }}
 
   windows:
     runs-on: windows-latest

@@ -1,6 +1,7 @@
-# The checks that are too long for every change: the extended tests, coverage, every server and
-# transport, Python for Windows under wine, prereleases of Django and redis-py, and the newest
-# versions of common clients.
+# The checks that are too long for every change: the extended tests, the random runs with real
+# processes, coverage, every server and transport, Python for Windows under wine, the simulator's
+# long searches and mutants, prereleases of Django and redis-py, and the newest versions of common
+# clients.
 name: Weekly
 
 on:
@@ -41,6 +42,39 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
       - run: make test-all
+      - if: failure()
+        uses: ./.github/actions/evidence
+        with:
+          name: test-all
+
+  simulation:
+    name: ${{ matrix.name }}
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          # Each week starts at a seed that no earlier week has reached.
+          - name: seeds
+            command: make simulate SEED=${{ github.run_number }}000000 SECONDS=7200
+          - name: small-worlds
+            command: make simulate SMALL_WORLD=all
+          - name: mutants
+            command: make simulate-mutants SEED=${{ github.run_number }} COUNT=100
+    runs-on: ubuntu-latest
+    timeout-minutes: 360
+    container:
+      image: python:3.11-bookworm
+      options: --init --shm-size=1g
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      - run: ${{ matrix.command }}
+      - if: failure()
+        uses: ./.github/actions/evidence
+        with:
+          name: ${{ matrix.name }}
 
   prereleases:
     runs-on: ubuntu-latest

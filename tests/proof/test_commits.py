@@ -659,13 +659,14 @@ def test_run_fails_if_a_feature_was_never_exercised():
 
 
 @pytest.mark.long
+@pytest.mark.extended  # A failure can't be replayed, so CI runs the simulator instead.
 @pytest.mark.timeout(0)
 @pytest.mark.skipif(not find_program("initdb"), reason="requires the PostgreSQL server")
 @pytest.mark.parametrize(
     "options",
     [
-        pytest.param(["--seconds=10", "--only=mix"], id="confirmed", marks=pytest.mark.extended),
-        pytest.param(["--seconds=10"], id="with interruptions", marks=pytest.mark.extended),
+        pytest.param(["--seconds=10", "--only=mix"], id="confirmed"),
+        pytest.param(["--seconds=10"], id="with interruptions"),
         pytest.param(
             ["--seconds=1", "--durable"],
             id="durable",

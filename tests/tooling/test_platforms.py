@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import os
 import re
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -65,6 +66,19 @@ def test_ci_runs_the_quick_tier_with_256_file_descriptors(tmp_path: Path) -> Non
     result = run_with_programs(tmp_path, "bash", ROOT / ".ci/run", "quick")
 
     assert "1 passed with 256 files" in result.stdout
+
+
+@pytest.mark.skipif(not (ROOT / ".ci").exists(), reason="this isn't a complete checkout")
+def test_ci_keeps_the_output_of_failed_steps(tmp_path: Path) -> None:
+    checkout = tmp_path / "checkout"
+    shutil.copytree(ROOT / ".ci", checkout / ".ci")
+    write_program(tmp_path / "make", '#!/bin/sh\necho "ran $1" >&2\ntest "$1" = lint\n')
+
+    result = run_with_programs(tmp_path, "bash", checkout / ".ci/run", "simulate", "lint")
+
+    assert result.returncode == 1
+    logs = {path.name: path.read_text() for path in (checkout / "build/ci").iterdir()}
+    assert logs == {"simulate.log": "ran simulate\n"}
 
 
 @pytest.mark.skipif(not (ROOT / ".git").exists(), reason="this isn't a Git checkout")
