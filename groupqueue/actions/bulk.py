@@ -22,6 +22,7 @@ from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.operations import foreground_bulk_runner
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobKind
+from groupqueue.core.operations.redrive_guard import RedriveGuard
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.queues import Queue
@@ -69,10 +70,13 @@ def redrive(
     context: ActionContext,
     selection: DeadLetterFilter,
     *,
+    previewed_cutoff: str,
     to_tail: bool = False,
     per_second: float | None = None,
 ) -> ActionResult:
     """Move dead letters back to their groups.
+
+    A group is left out if an earlier step of it fails again after `previewed_cutoff`.
 
     The result's data includes a cutoff: `until`, plus `upto` for a sharded queue. A filter that
     uses this cutoff excludes the messages that are dead-lettered again after the redrive.
@@ -85,8 +89,15 @@ def redrive(
         cutoff["until"] = until.isoformat(timespec="milliseconds")
         if shard_cutoff:
             cutoff["upto"] = shard_cutoff
+    codec = conf.get_config(context.queue.name).codec
     return _process_dead_letters(
-        context, "redrive", selection, extra_data=cutoff, to_tail=to_tail, per_second=per_second
+        context,
+        "redrive",
+        selection,
+        extra_data=cutoff,
+        to_tail=to_tail,
+        per_second=per_second,
+        guard=RedriveGuard(codec, previewed_cutoff, to_tail=to_tail),
     )
 
 
@@ -234,6 +245,7 @@ def _process_dead_letters(
     extra_data: dict[str, str],
     to_tail: bool = False,
     per_second: float | None = None,
+    guard: RedriveGuard | None = None,
 ) -> ActionResult:
     """Redrive or drop dead letters. `extra_data` is added to the data of a successful result."""
     queue = context.queue
@@ -249,11 +261,15 @@ def _process_dead_letters(
         per_second=per_second,
         groups=groups,
         message_ids=ids,
+        guard=guard,
     )
     operation = _BulkOperation(context, selection, script=kind, groups=groups, message_ids=ids)
     count = operation.run(flow)
     if count is None:
         return operation.record_interruption()
+    warnings = (_describe_left_out(guard.left_out),) if guard and guard.left_out else ()
+    if not count and warnings:
+        return ActionResult("changed", _("Nothing was redriven."), {"letters": 0}, warnings)
     if not count:
         return make_result("none", _("No matching dead letters."), letters=0)
     if kind == "redrive":
@@ -269,10 +285,20 @@ def _process_dead_letters(
             count,
         )
     text %= {"count": count, "filter": describe_filter(selection)}
-    result = ActionResult("ok", text, {"letters": count, **extra_data})
+    result = ActionResult("ok", text, {"letters": count, **extra_data}, warnings)
     return context.record(
         result, _get_target(selection), count=count, groups=groups, message_ids=ids
     )
+
+
+def _describe_left_out(groups: Collection[str]) -> str:
+    text = ngettext(
+        "Dead letters of group %(group)s were left out, because an earlier step has failed again.",
+        "Dead letters of %(count)d groups, such as %(group)s, were left out, because an earlier"
+        " step has failed again.",
+        len(groups),
+    )
+    return text % {"count": len(groups), "group": printable(min(groups))}
 
 
 @dataclass

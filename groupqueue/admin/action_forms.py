@@ -253,7 +253,10 @@ GROUP_ACTIONS: Actions = {
     "set-tier": AdminAction(
         lambda context, form: groups.set_tier(context, form.group, form.get_int("tier"))
     ),
-    "release": AdminAction(lambda context, form: groups.release(context, form.group, form.token)),
+    "release": AdminAction(
+        lambda context, form: groups.release(context, form.group, form.token),
+        read_effect=lambda queue, form: GroupEffects(queue, form.group).release(),
+    ),
     "purge": AdminAction(
         lambda context, form: groups.purge(context, form.group, form.get_required("upto")),
         "act_in_bulk",

@@ -11,6 +11,7 @@ from groupqueue.admin.payload_display import call_cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.common.command_lines import format_short_command
 from groupqueue.reports.effects import Effect, FormatCall
+from groupqueue.reports.undone_groups import read_waiting_undone
 
 
 def get_call_formatter(context: PageContext) -> FormatCall:
@@ -32,6 +33,21 @@ def with_effect(button: Button, effect: Effect, context: PageContext) -> Button:
         button,
         confirmation=" ".join(filter(None, sentences)) or f"{button.description}.",
         warnings=[*button.warnings, *filter(None, [effect.warn(format_call)])],
+    )
+
+
+def with_undone_groups(button: Button, context: PageContext, topic: str = "") -> Button:
+    """Make a button that lets a queue or a topic continue warn about earlier steps.
+
+    As in `with_effect`, a button without a dialog only gets one if such a step was found.
+    """
+    undone = read_waiting_undone(context.queue, topic)
+    if not (button.confirmation or undone.names):
+        return button
+    return replace(
+        button,
+        confirmation=button.confirmation or _("The waiting messages will run."),
+        warnings=[*button.warnings, *filter(None, [undone.warn()])],
     )
 
 

@@ -295,10 +295,11 @@ def release_button(group: GroupView, hidden: Mapping[str, str]) -> Button:
     )
 
 
-def skip_button(group: GroupView) -> Button:
-    """Return the button that dead-letters a group's first message."""
+def skip_button(group: GroupView, call: str = "") -> Button:
+    """Return the button that dead-letters a group's first message, whose `call` may be known."""
     name = formatting.group(group.group).text
-    confirmation = _("Message %s will be moved to the dead letters.") % printable(group.head_id)
+    subject = call or _("Message %s") % printable(group.head_id)
+    confirmation = _("%s will be moved to the dead letters.") % subject
     return Button(
         action="skip",
         label=_("Skip first message"),

@@ -6,7 +6,7 @@ again, and refuses if the operator should have been told something else.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
@@ -18,7 +18,7 @@ from django.utils.translation import ngettext
 
 from groupqueue import conf
 from groupqueue.core import calls
-from groupqueue.core.inspection.dead_letters import DeadLetter, get_order
+from groupqueue.core.inspection.dead_letters import DeadLetter, get_cause_id, get_order
 from groupqueue.core.inspection.error_summary import ErrorPage
 from groupqueue.core.inspection.explanations import decode_explanation
 from groupqueue.core.inspection.inactive_message_finder import Matches, Query, look_up
@@ -114,6 +114,8 @@ class Effect:
         params = {"call": format_call(self.undone[0].message), "count": len(self.undone) - 1}
         if len(self.undone) == 1:
             text = _("An earlier step, %(call)s, is a dead letter and stays undone.")
+        elif not self.is_complete:
+            text = _("An earlier step, %(call)s, and others are dead letters and stay undone.")
         else:
             text = ngettext(
                 "An earlier step, %(call)s, and %(count)d other are dead letters and stay undone.",
@@ -206,6 +208,7 @@ class GroupEffects:
             next=head,
             next_id=head.id if head else "",
             obstacle=self._find_obstacle(ends_halt=True, ends_pause=ends_pause),
+            undone=self._get_undone_before_last(),
         )
 
     def release(self) -> Effect:
@@ -220,7 +223,8 @@ class GroupEffects:
             return Effect()
         following = self._first[1] if len(self._first) > 1 else None
         effect = self._remove(following, is_first=True)
-        return replace(effect, is_running=bool(self._state.view.token))
+        is_running = bool(self._state.view.token)
+        return replace(effect, is_running=is_running, undone=self._get_undone_before_last())
 
     def removal(self, details: MessageDetails) -> Effect:
         """Return the effect of skipping or cancelling one of the group's messages."""
@@ -282,6 +286,13 @@ class GroupEffects:
             params = {"call": format_call(self._delayed[0]), "count": len(self._delayed)}
             sentences.append(text % params)
         return sentences
+
+    def _get_undone_before_last(self) -> tuple[DeadLetter, ...]:
+        """Leave out the followers of a redriven message, unless another message would pass them."""
+        if len(self._first) != 1:
+            return self._base.undone
+        [head] = self._first
+        return tuple(letter for letter in self._base.undone if get_cause_id(letter) != head.id)
 
     def _find_inactive(self) -> Matches | None:
         if not has_steps(self._group, self._state.view.head_id):
@@ -368,20 +379,6 @@ def describe_released(queue: Queue, topic: str, errors: ErrorPage, format_call: 
     if not examples:
         return ""
     return _("These would run without a failed step, for example: %s.") % ", ".join(examples)
-
-
-def warn_about_resume(halted_groups: Collection[str], dead_groups: Collection[str]) -> str:
-    """Say how many of the groups to resume have an earlier step that is a dead letter."""
-    groups = sorted(set(halted_groups).intersection(dead_groups))
-    if not groups:
-        return ""
-    text = ngettext(
-        "In group %(group)s, an earlier step is a dead letter and stays undone.",
-        "In %(count)d of these groups, such as %(group)s, an earlier step is a dead letter and"
-        " stays undone.",
-        len(groups),
-    )
-    return text % {"count": len(groups), "group": printable(groups[0])}
 
 
 def glance_at_start(group: GroupView) -> Effect:

@@ -11,7 +11,7 @@ from functools import partial
 from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.codec import Content
-from groupqueue.core.inspection.dead_letters import DeadLetter
+from groupqueue.core.inspection.dead_letters import DeadLetter, get_cause_id
 from groupqueue.core.inspection.explanations import (
     Explanation,
     decode_explanation,
@@ -26,6 +26,7 @@ from groupqueue.core.messages import SUBGROUP_SEPARATOR
 from groupqueue.outbox.row_inspector import OutboxRow, OutboxUnavailable
 from groupqueue.queues import PartialQueue
 from groupqueue.reports.inactive_messages import RelatedMessages, find_related
+from groupqueue.reports.message_details import find_message, is_message_id
 from groupqueue.reports.outbox_rows import read_contents
 from groupqueue.reports.runs import read_runs
 
@@ -96,7 +97,7 @@ def read_story(queue: PartialQueue, group: str, *, start: int, with_arguments: b
     """
     explanation = queue.explain(group)
     page = queue.peek(group, start=start, limit=STEPS_PER_SOURCE)
-    related = find_group_messages(queue, group)
+    related = _add_cause(queue, group, find_group_messages(queue, group))
     failing = _explain_halted_message(queue, group, explanation) or explanation
     # A concurrent group's started messages come first, but Redis sorts them by their state.
     started_count = max(0, explanation.group.started - start)
@@ -128,6 +129,18 @@ def read_story(queue: PartialQueue, group: str, *, start: int, with_arguments: b
 def find_group_messages(queue: PartialQueue, group: str) -> RelatedMessages:
     """Find the group's messages in the outbox, the schedule, the dead letters and the history."""
     return find_related(queue, Query(group, STEPS_PER_SOURCE, max_calls=MAX_LOOKUP_CALLS))
+
+
+def _add_cause(queue: PartialQueue, group: str, related: RelatedMessages) -> RelatedMessages:
+    """Add the dead letter of a failure whose followers have pushed it off the list."""
+    letters = related.dead_letters
+    if not letters or "dead" not in related.incomplete:
+        return related
+    cause_id = get_cause_id(letters[-1])
+    if not is_message_id(cause_id) or any(letter.message.id == cause_id for letter in letters):
+        return related
+    cause = find_message(queue, cause_id, group=group, max_calls=MAX_LOOKUP_CALLS).dead_letter
+    return related._replace(dead_letters=(*letters, cause)) if cause else related
 
 
 def _explain_halted_message(

@@ -8,7 +8,6 @@ from django.utils.translation import ngettext
 from groupqueue import conf
 from groupqueue.core.calls import Flow
 from groupqueue.core.inspection.dead_letters import DeadLetter, DeadLetterFilter
-from groupqueue.core.inspection.recent_dead_letters import scan_recent
 from groupqueue.core.inspection.redrive_preview import (
     KnownLetters,
     RedrivePreview,
@@ -43,19 +42,6 @@ def preview_with_followers(queue: Queue, letter: DeadLetter) -> tuple[list[str],
         is_known = any(other.entry == letter.entry for other in known.letters)
         letters = [letter, *known.find_followers([letter] if is_known else [])]
         return [other.entry for other in letters], known.preview(letters, is_exact=True)
-
-    return view.run(read())
-
-
-def read_groups_with_dead_letters(queue: Queue) -> frozenset[str]:
-    """Return the groups of the newest dead letters."""
-    view = queue.partial()
-    codec = conf.get_config(queue.name).codec
-
-    def read() -> Flow[frozenset[str]]:
-        scan = yield from scan_recent(view.shards, codec, view.skipped)
-        letters = (letter for letter in scan.letters if has_steps(letter.group, letter.message.id))
-        return frozenset(letter.group for letter in letters)
 
     return view.run(read())
 

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import io
 import sys
+from contextlib import suppress
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,10 +16,13 @@ import redis
 from django.contrib.messages import get_messages
 from django.core.management import CommandError, call_command
 from django.test import Client
+from django.urls import reverse
 
 from groupqueue import BulkJob, DeadLetterFilter, conf, get_queue, publish
 from groupqueue.core import calls
+from groupqueue.core.inspection import recent_dead_letters, redrive_preview
 from groupqueue.testing import run_until_empty
+from groupqueue.transport import flows
 from support.servers import wait_for_next_ms
 from tests.admin.conftest import admin_url, get_page
 from tests.admin.html_parser import Form
@@ -49,6 +54,9 @@ SOURCE = """
 
     @step
     def ship(number): run("ship", number)
+
+    @task(group="order-{number}", backoff=(3600, 3600))
+    def notify(number): run("notify", number)
 """
 
 
@@ -228,6 +236,103 @@ def test_job_leaves_a_group_whose_earlier_step_fails_again_first(open_shop: Any)
     assert (job.failed, "order-17" in job.error) == (2, True)
 
 
+@pytest.mark.parametrize("options", [(), ("--to-tail",)])
+def test_slow_redrive_leaves_a_group_whose_earlier_step_fails_again_first(
+    open_shop: Any, monkeypatch: pytest.MonkeyPatch, options: tuple[str, ...]
+) -> None:
+    shop = open_shop("dead_letter_group")
+    shop.order(17)
+    shop.order(18)
+    shop.work("charge")
+    run_cli("redrive", "--topic", "tests.jobs.charge")
+    monkeypatch.setattr(flows, "time", SimpleNamespace(sleep=lambda _seconds: shop.work("charge")))
+
+    result = run_cli("redrive", "--reason", "group", "--per-second", "1", *options)
+
+    assert "an earlier step has failed again" in result.stderr
+    assert shop.work() == []
+    assert get_queue().dead_letters().total == 6
+
+
+def test_job_to_the_tail_leaves_the_followers_of_a_new_failure(open_shop: Any) -> None:
+    shop = open_shop("dead_letter_group")
+    shop.order()
+    shop.work("charge")
+    queue = get_queue()
+    job_id = queue.submit(
+        BulkJob(kind="redrive", filter=DeadLetterFilter(), to_tail=True, per_second=1)
+    )
+
+    execute_job(
+        shop.helper, job_id, pause=lambda _seconds: shop.work("charge"), perform=queue.perform
+    )
+
+    assert queue.dead_letters().total == 3
+
+
+def test_outdated_redrive_is_refused_beside_old_dead_letters(
+    open_shop: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop = open_shop("dead_letter_group")
+    for _ in range(2):
+        shop.jobs.ship.enqueue(17)
+        shop.work("ship")
+    shop.order()
+    shop.work("charge")
+    run_cli("redrive", "--topic", "tests.jobs.charge")
+    monkeypatch.setattr(recent_dead_letters, "MAX_SCANNED", 2)
+    monkeypatch.setattr(recent_dead_letters, "MIN_SCANNED_PER_SHARD", 2)
+    form = shop.form("redrive", "dead", reason="group")
+    assert "Only the newest" in form.text
+    shop.work("charge")
+
+    assert "Nothing was redriven" in shop.submit(form)
+
+
+def test_redrive_of_a_repeated_failure_leaves_no_gap_in_its_followers(
+    open_shop: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(redrive_preview, "MAX_PER_GROUP", 2)
+    shop = open_shop("dead_letter_group")
+    charge, _pack, _ship = shop.order()
+    shop.jobs.ship.enqueue(17)
+    shop.work("charge")
+    wait_for_next_ms(shop.helper.client)
+    run_cli("redrive", "--topic", "tests.jobs.charge")
+    shop.work("charge")
+
+    shop.submit(shop.form("redrive", "message", id=charge.id))
+
+    assert shop.work() == ["charge"]
+
+
+def test_group_page_names_the_cause_of_many_followers(open_shop: Any) -> None:
+    shop = open_shop("dead_letter_group")
+    shop.order()
+    for _ in range(25):
+        shop.jobs.ship.enqueue(17)
+    shop.work("charge")
+
+    html = get_page(shop.client, admin_url("group"), group="order-17").html
+    assert "charge(17) failed and stays undone" in html
+    assert "Review and redrive" in html
+    shop.jobs.pack.enqueue(17)
+    get_queue().pause("order-17")
+    assert "An earlier step, charge(17), and others" in shop.form("resume").text
+
+
+def test_followers_are_not_earlier_steps_than_their_cause(open_shop: Any) -> None:
+    shop = open_shop("dead_letter_group")
+    shop.order()
+    shop.work("charge")
+    run_cli("redrive", "--topic", "tests.jobs.charge")
+    get_queue().pause("order-17")
+
+    assert "earlier step" not in shop.form("resume").text + shop.form("skip").text
+    shop.jobs.ship.enqueue(17)
+    assert "An earlier step, pack(17)," in shop.form("resume").text
+
+
 def test_redrive_command_only_asks_a_person_about_passing_a_step(
     open_shop: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -249,7 +354,9 @@ def test_redrive_keeps_a_halted_group_listed(open_shop: Any) -> None:
     shop = open_shop()
     charge, _pack, _ship = shop.order()
     shop.work("charge")
-    shop.submit(shop.form("skip"))
+    skip = shop.form("skip")
+    assert "charge(17) will be moved to the dead letters" in skip.text
+    shop.submit(skip)
     shop.work("pack")
 
     shop.submit(shop.form("redrive", "message", id=charge.id))
@@ -320,6 +427,31 @@ def test_purge_leaves_running_messages(open_shop: Any, width: int | None) -> Non
     assert run_cli("doctor", "--json").document["queues"][0]["faults"] == []
 
 
+@pytest.mark.parametrize("source", ["admin", "command"])
+def test_purged_steps_are_shown_as_cancelled(open_shop: Any, source: str) -> None:
+    shop = open_shop()
+    _charge, _pack, ship = shop.order()
+    shop.work("pack")
+
+    if source == "admin":
+        shop.submit(shop.form("purge"))
+    else:
+        run_cli("purge", "order-17", "--yes")
+
+    assert "was cancelled" in get_page(shop.client, admin_url("message"), id=ship.id).html
+    html = get_page(shop.client, admin_url("group"), group="order-17").html
+    assert ("The last step" in html, "ship(17)" in html) == (False, True)
+
+
+def test_task_that_was_purged_without_a_record_is_shown_as_removed(open_shop: Any) -> None:
+    shop = open_shop()
+    _charge, _pack, ship = shop.order()
+
+    get_queue().purge("order-17")
+
+    assert "was removed" in get_page(shop.client, admin_url("message"), id=ship.id).html
+
+
 def test_purge_dialog_names_a_delayed_step(open_shop: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     shop = open_shop()
     shop.order()
@@ -375,6 +507,59 @@ def test_outdated_cancellation_is_refused_if_it_would_now_start_a_task(open_shop
     assert "Nothing was changed" in shop.submit(form)
 
     assert shop.work() == []
+
+
+def test_outdated_release_is_refused_if_it_would_now_start_another_task(
+    open_shop: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop = open_shop()
+    charge, _pack, _ship = shop.order()
+    seen = []
+
+    def release() -> None:
+        form = shop.form("release")
+
+        def cancel_and_confirm() -> str:
+            run_cli("cancel", charge.id, "--yes")
+            return "y\n"
+
+        stdin = SimpleNamespace(isatty=lambda: True, readline=cancel_and_confirm)
+        monkeypatch.setattr(sys, "stdin", stdin)
+        with suppress(CommandError):
+            call_command("group_queues", "release", "order-17", stderr=Terminal())
+        seen.extend([form.text, shop.submit(form), get_queue().explain("order-17").state])
+
+    shop.jobs.hooks.append(release)
+    shop.work()
+
+    dialog, output, state = seen
+    assert "charge(17) will run" in dialog
+    assert ("Nothing was changed" in output, state) == (True, "leased")
+
+
+@pytest.mark.parametrize("action", ["start", "resume-topic", "retry-topic"])
+def test_letting_many_groups_continue_warns_about_an_earlier_step(
+    open_shop: Any, monkeypatch: pytest.MonkeyPatch, action: str
+) -> None:
+    shop = open_shop()
+    queue = get_queue()
+    for number in (17, 18):
+        charge = shop.jobs.charge.enqueue(number)
+        queue.skip(f"order-{number}", charge.id)
+    shop.jobs.notify.enqueue(17)
+    url, params = admin_url("topic"), {"topic": "tests.jobs.notify"}
+    if action == "start":
+        queue.stop()
+        url, params = reverse("admin:groupqueue_groupqueue_changelist"), {}
+    elif action == "resume-topic":
+        queue.pause_topic("tests.jobs.notify")
+    shop.work("notify")
+
+    warning = "In group order-17, an earlier step is a dead letter"
+    [form] = (form for form in get_page(shop.client, url, **params).forms if form.name() == action)
+    assert warning in form.text
+    assert warning in answer(monkeypatch, "n\n", action, *params.values())
+    assert warning in run_cli(action, *params.values()).stderr
 
 
 def test_list_sends_the_operator_to_a_group_whose_earlier_step_is_undone(

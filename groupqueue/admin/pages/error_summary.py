@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import datetime
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from django.utils.crypto import salted_hmac
@@ -47,7 +47,8 @@ from groupqueue.core.inspection.error_summary import (
 from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.inspection.snapshot import GroupView, read_groups
 from groupqueue.exceptions import ServerUnavailable
-from groupqueue.reports.effects import glance_at_start, warn_about_resume
+from groupqueue.reports.effects import glance_at_start
+from groupqueue.reports.undone_groups import UndoneGroups
 
 PAGE_SIZE = 25
 GROUPS_PER_PAGE = 50
@@ -85,14 +86,15 @@ def get_blocks(context: PageContext) -> list[Block]:
         Filter(fields=fields, label=_("Filter"), clear_url=context.url("errors"))
     ]
     summary = read_summary(DeadLetterFilter(topic=selection.topic, error=selection.error), context)
+    undone = UndoneGroups(summary.groups, summary.is_complete)
     if params:
-        warning = warn_about_resume(page.all_halted_groups, summary.groups)
+        warning = undone.among(page.all_halted_groups).warn()
         buttons = list(
             _resume_buttons(selection, page.halted, warning, context, is_exact=page.is_exact)
         )
         if buttons:
             blocks.append(Controls(buttons=buttons))
-    table = errors_table(page, selection, summary.groups, context)
+    table = errors_table(page, selection, undone, context)
     groups = paginate(table, context, "errors", size=PAGE_SIZE, total=page.total)
     dead = summary_table(summary, context)
     if dead.rows and not groups.rows:
@@ -101,12 +103,9 @@ def get_blocks(context: PageContext) -> list[Block]:
 
 
 def errors_table(
-    page: ErrorPage, selection: HaltFilter, dead_groups: Collection[str], context: PageContext
+    page: ErrorPage, selection: HaltFilter, undone: UndoneGroups, context: PageContext
 ) -> Table:
-    """Return a row for each kind of error, with buttons that retry or resume its groups.
-
-    `dead_groups` are the groups that are known to have a dead letter.
-    """
+    """Return a row for each kind of error, with buttons that retry or resume its groups."""
     overview = page.overview
     selection = replace(selection, until=page.until)
     if overview.is_complete:
@@ -127,7 +126,7 @@ def errors_table(
             buttons.append(with_effect(retry, glance_at_start(example), context))
         # Resume only the groups that this row counts: those of its kind that match the filter.
         halts = replace(kind.halts, error=selection.error, until=selection.until)
-        warning = warn_about_resume(halted_groups, dead_groups)
+        warning = undone.among(halted_groups).warn()
         is_exact = overview.is_complete
         buttons += _resume_buttons(halts, kind.halted, warning, context, is_exact=is_exact)
         rows.append(_row(kind, key, selection, buttons, context))

@@ -12,6 +12,7 @@ from django.utils.translation import gettext as _
 from groupqueue.admin import formatting, group_tables
 from groupqueue.admin.components import Button, Field
 from groupqueue.admin.consequences import describe_kept_arguments, get_call_formatter, with_effect
+from groupqueue.admin.pages.group_steps import call_cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.operations.groups import count_purgeable, count_waiting
@@ -25,14 +26,13 @@ def action_buttons(story: Story, context: PageContext) -> Iterator[Button]:
     """Yield the buttons that apply to a group and that the user may use."""
     explanation = story.explanation
     view = explanation.group
-    failing = story.failing.group
     read_effects = cache(partial(GroupEffects, context.queue, view.group, story.related))
     if context.permissions.act:
         if _can_retry(view):
             retry = group_tables.retry_button(view, _BACK_TO_GROUP)
             yield with_effect(retry, read_effects().start(), context)
         if explanation.state != "empty":
-            yield from _hold_buttons(view, failing, read_effects, context)
+            yield from _hold_buttons(story, read_effects, context)
         yield rate_button(view)
         if view.depth:
             yield _tier_button(view)
@@ -69,19 +69,18 @@ def _can_retry(view: GroupView) -> bool:
 
 
 def _hold_buttons(
-    view: GroupView,
-    failing: GroupView,
-    read_effects: Callable[[], GroupEffects],
-    context: PageContext,
+    story: Story, read_effects: Callable[[], GroupEffects], context: PageContext
 ) -> Iterator[Button]:
     """Yield the buttons that pause a group, or let a paused or halted group continue."""
+    view, failing = story.explanation.group, story.failing.group
     if not group_tables.is_held(view):
         yield _pause_button(view)
     elif view.state != "halted":  # A halted group has "Retry now" instead.
         resume = _for_group(view, group_tables.resume_button(view))
         yield with_effect(resume, read_effects().start(), context)
     if group_tables.can_skip(failing):
-        skip = replace(group_tables.skip_button(failing), hidden=_BACK_TO_GROUP)
+        call = call_cell(story.current, context).text if story.current else ""
+        skip = replace(group_tables.skip_button(failing, call), hidden=_BACK_TO_GROUP)
         yield with_effect(skip, read_effects().removal_of_first(), context)
 
 

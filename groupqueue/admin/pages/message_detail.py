@@ -111,6 +111,8 @@ def state_notice(details: MessageDetails, context: PageContext) -> Notice:
     }[details.state]
     if details.dead_letter and details.dead_letter.reason in ("skipped", "group"):
         text = _("%s was dead-lettered.")  # It may never have run.
+    if details.state == "unknown" and details.can_run_again:  # It was deleted, or has expired.
+        text = _("%s was removed from the queue.")
     if details.asked_to_stop_at and details.state == "running":
         text = _("%s was asked to stop, and is still running.")
         style = "warning"
@@ -344,7 +346,8 @@ def _permitted_buttons(details: MessageDetails, context: PageContext) -> Iterato
             effect = GroupEffects(queue, details.group).release()
             yield with_effect(_release_button(details, view), effect, context)
         if "skip" in actions:
-            skip = replace(group_tables.skip_button(view), label=_("Skip"))
+            call = _get_title(details, context) if details.is_task else ""
+            skip = replace(group_tables.skip_button(view, call), label=_("Skip"))
             yield with_effect(skip, read_removal(), context)
     if details.scheduled and "reschedule" in actions and context.permissions.act:
         effect = effects.read_arrival(queue, details)

@@ -11,6 +11,7 @@ from groupqueue import conf
 from groupqueue.admin import formatting
 from groupqueue.admin.backlog_tables import shards_table, tiers_table
 from groupqueue.admin.components import Block, Button, Columns, DefinitionList
+from groupqueue.admin.consequences import with_undone_groups
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.graphs import trend_graph
 from groupqueue.admin.group_tables import reason_field
@@ -44,7 +45,7 @@ def get_blocks(context: PageContext) -> list[Block]:
         memory = read_memory(queue)
     problems = problem_list(
         [(context, found)],
-        buttons=list(_buttons(queue.name, snapshot)) if context.permissions.act_in_bulk else (),
+        buttons=list(_buttons(snapshot, context)) if context.permissions.act_in_bulk else (),
     )
     totals = [
         DefinitionList(
@@ -137,14 +138,16 @@ def _detail_rows(
         yield _("Recently restored"), formatting.count(snapshot.replayed)
 
 
-def _buttons(queue: str, snapshot: Snapshot) -> Iterator[Button]:
+def _buttons(snapshot: Snapshot, context: PageContext) -> Iterator[Button]:
     """Yield the Start or the Stop button, or both if only some shards are stopped."""
+    queue = context.queue_name
     if snapshot.stopped_since is not None:
-        yield Button(
+        start = Button(
             action="start",
             label=_("Start queue"),
             description=_("Start queue %(queue)s") % {"queue": queue},
         )
+        yield with_undone_groups(start, context)
     if snapshot.stopped_since is None or snapshot.stopped_only_in:
         yield Button(
             action="stop",

@@ -21,7 +21,11 @@ from groupqueue.admin.components import (
     Table,
     numeric,
 )
-from groupqueue.admin.consequences import describe_kept_arguments, get_call_formatter
+from groupqueue.admin.consequences import (
+    describe_kept_arguments,
+    get_call_formatter,
+    with_undone_groups,
+)
 from groupqueue.admin.error_redaction import should_redact
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.graphs import topic_graph
@@ -38,7 +42,6 @@ from groupqueue.core.inspection.error_summary import MAX_GROUPS_FOR_PAGES
 from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.reports.effects import describe_released
 from groupqueue.reports.older_workers import describe_older_workers
-from groupqueue.reports.redrives import read_groups_with_dead_letters
 from groupqueue.reports.topic_details import (
     PERIODS,
     TopicDetails,
@@ -46,6 +49,7 @@ from groupqueue.reports.topic_details import (
     describe_unfinished,
     read_topic,
 )
+from groupqueue.reports.undone_groups import UndoneGroups, read_undone_groups
 
 MAX_CALLS = 5
 MAX_DEAD_LETTERS = 5
@@ -77,14 +81,15 @@ def get_blocks(context: PageContext) -> list[Block]:
         DefinitionList(id="summary", caption=_("Summary"), rows=_summary(details, context))
     )
     if context.permissions.act_in_bulk and not queue.skipped:
-        blocks.append(Controls(buttons=[*_buttons(details), _cancel_button(details, context)]))
+        buttons = [*_buttons(details, context), _cancel_button(details, context)]
+        blocks.append(Controls(buttons=buttons))
     blocks += option_blocks(details, limits, context)
     has_activity = any(statistics.strip() for statistics in details.minutes.values())
     if has_activity:
         blocks += (_periods_table(details), topic_graph(context, details))
     can_resume = details.errors.halted and context.permissions.act_in_bulk
-    dead_groups = read_groups_with_dead_letters(queue) if can_resume else ()
-    errors = errors_table(details.errors, HaltFilter(topic=name), dead_groups, context)
+    undone = read_undone_groups(queue) if can_resume else UndoneGroups()
+    errors = errors_table(details.errors, HaltFilter(topic=name), undone, context)
     if details.errors.total > len(errors.rows) or not details.errors.overview.is_complete:
         link = Cell(_("More errors"), link=context.url("errors", topic=name))
         errors = replace(errors, next_link=link)
@@ -219,17 +224,18 @@ def _cancel_button(details: TopicDetails, context: PageContext) -> Button:
     )
 
 
-def _buttons(details: TopicDetails) -> Iterator[Button]:
+def _buttons(details: TopicDetails, context: PageContext) -> Iterator[Button]:
     hidden = {"topic": quote(details.name, safe=""), "back": "topic"}
     name = formatting.plain(details.name).text
     if any(pause.topic == details.name for pause in details.pauses):
         label = _("Resume task") if details.is_task else _("Resume topic")
-        yield Button(
+        resume = Button(
             action="resume-topic",
             label=label,
             description=f"{label} {name}",
             hidden=hidden,
         )
+        yield with_undone_groups(resume, context, details.name)
         return
     label = _("Pause task") if details.is_task else _("Pause topic")
     confirmation = _(
@@ -247,7 +253,7 @@ def _buttons(details: TopicDetails) -> Iterator[Button]:
     )
     may_have_retrying_groups = details.errors.retried or not details.errors.overview.is_complete
     if may_have_retrying_groups:
-        yield Button(
+        retry = Button(
             action="retry-topic",
             label=_("Retry all now"),
             description=_("Retry all retrying groups of %s now") % name,
@@ -260,3 +266,4 @@ def _buttons(details: TopicDetails) -> Iterator[Button]:
             hidden=hidden | {"back": "jobs"},
             is_safe=True,
         )
+        yield with_undone_groups(retry, context, details.name)

@@ -41,6 +41,8 @@ class DeadLetterRef(NamedTuple):
     message_id: str
     order: int = 0
     """See `get_order`."""
+    is_follower: bool = False
+    """Whether it was dead-lettered only because an earlier message failed."""
 
 
 class DeadLetterScan(NamedTuple):
@@ -211,7 +213,13 @@ class DeadLetterReader:
         while self.has_more:
             page = yield from self.next_page()
             refs += (
-                DeadLetterRef(match.entry, match.group, match.message.id, get_order(match))
+                DeadLetterRef(
+                    match.entry,
+                    match.group,
+                    match.message.id,
+                    get_order(match),
+                    is_follower=match.reason == "group",
+                )
                 for match in page
             )
             if single_page:

@@ -6,6 +6,7 @@ failed message, its *cause*.
 
 from __future__ import annotations
 
+import datetime
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -63,18 +64,20 @@ class RedrivePreview(NamedTuple):
     def summary(self) -> str:
         """The facts that the operator confirms, for `was_shown`. Unknown numbers are "-"."""
         hazards = self.passed_groups + self.orphan_groups if self.is_complete else "-"
-        return f"{'-' if self.size is None else self.size} {hazards}"
+        return f"{'-' if self.size is None else self.size} {self.passed_groups} {hazards}"
 
     def was_shown(self, summary: str) -> bool:
         """Return whether an operator who has confirmed another preview knows enough about this.
 
-        If either scan was incomplete, the operator was told so, or new dead letters keep arriving.
+        If either scan was incomplete, a cause may only seem to be gone because it's too old to be
+        read. In that case, only the failures that are known to be dead letters are compared.
         """
-        size, _, hazards = summary.partition(" ")
-        has_same_size = size == "-" or self.size is None or size == str(self.size)
-        current_hazards = self.passed_groups + self.orphan_groups
-        is_comparable = hazards.isdecimal() and self.is_complete
-        return has_same_size and not (is_comparable and current_hazards > float(hazards))
+        size, passed, hazards = [*summary.split(" "), "", ""][:3]
+        if size != "-" and self.size is not None and size != str(self.size):
+            return False
+        if hazards.isdecimal() and self.is_complete:
+            return self.passed_groups + self.orphan_groups <= float(hazards)
+        return not passed.isdecimal() or self.passed_groups <= float(passed)
 
 
 @dataclass(frozen=True)
@@ -97,17 +100,33 @@ class KnownLetters:
         return dict(groups)
 
     def find_followers(self, causes: Iterable[DeadLetter]) -> list[DeadLetter]:
-        """Return the followers of some dead letters, and any followers of those."""
-        ids_by_group = defaultdict[str, set[str]](set)
+        """Return the followers of some dead letters, and any followers of those.
+
+        The followers of a cause's earlier failure are left out if the first ones may be unknown.
+        """
+        causes_by_group = defaultdict[str, dict[str, DeadLetter]](dict)
         for cause in causes:
-            ids_by_group[cause.group].add(cause.message.id)
+            causes_by_group[cause.group][cause.message.id] = cause
         followers = []
-        for group, ids in ids_by_group.items():
+        for group, causes_by_id in causes_by_group.items():
             for letter in self.by_group.get(group, ()):
-                if get_cause_id(letter) in ids:
-                    ids.add(letter.message.id)
+                own_cause = causes_by_id.get(get_cause_id(letter))
+                if own_cause and self._knows_all_between(own_cause, letter):
+                    causes_by_id[letter.message.id] = letter
                     followers.append(letter)
         return followers
+
+    def _knows_all_between(self, cause: DeadLetter, follower: DeadLetter) -> bool:
+        if self.is_complete or not cause.first_died_at or cause.died_at <= follower.died_at:
+            return True
+        shard, _entry = split_entry(follower.entry)
+        return self._oldest_times[shard] < cause.first_died_at
+
+    @cached_property
+    def _oldest_times(self) -> dict[int, datetime.datetime]:
+        """When each shard's oldest known letter was dead-lettered."""
+        newest_first = sorted(self.letters, key=lambda letter: letter.died_at, reverse=True)
+        return {split_entry(letter.entry)[0]: letter.died_at for letter in newest_first}
 
     def preview(self, selected: Collection[DeadLetter], *, is_exact: bool) -> RedrivePreview:
         """Preview a redrive. `is_exact` says that no other dead letters are selected."""

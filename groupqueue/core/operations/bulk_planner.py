@@ -48,8 +48,8 @@ class Step(NamedTuple):
     """The groups that the step affects, for the audit log."""
     removed_ids: Collection[str] = ()
     """The ids of the messages that the step deletes."""
-    order: int = 0
-    """For a redrive to the front, the order of its last message; see `get_order`."""
+    redriven: Sequence[DeadLetterRef] = ()
+    """The dead letters that the step redrives."""
 
     @property
     def message_ids(self) -> list[str]:
@@ -173,8 +173,7 @@ def _split_by_group(refs: Iterable[DeadLetterRef]) -> dict[str, list[DeadLetterR
 def _redrive_step(refs: Sequence[DeadLetterRef], *, to_tail: bool = False) -> Step:
     messages = [(ref.group, ref.message_id) for ref in refs]
     run = partial(_redrive, refs, to_tail=to_tail)
-    order = 0 if to_tail else max((ref.order for ref in refs), default=0)
-    return Step(run, len(refs), messages, dict(messages).keys(), order=order)
+    return Step(run, len(refs), messages, dict(messages).keys(), redriven=refs)
 
 
 def _redrive(refs: Sequence[DeadLetterRef], prefix: str, *, to_tail: bool = False) -> Flow[int]:

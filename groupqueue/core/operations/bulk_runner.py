@@ -18,7 +18,6 @@ from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
 from groupqueue.core.inspection.dead_letter_ids import entry_sort_key, parse_cutoff
 from groupqueue.core.inspection.dead_letter_reader import DeadLetterReader
-from groupqueue.core.inspection.dead_letters import get_order
 from groupqueue.core.inspection.error_summary import find_retrying
 from groupqueue.core.inspection.halted_group_finder import HaltFilter, find_halted
 from groupqueue.core.inspection.message_status import (
@@ -26,7 +25,6 @@ from groupqueue.core.inspection.message_status import (
     read_queued_statuses,
     scan_dead_letters,
 )
-from groupqueue.core.inspection.recent_dead_letters import read_after
 from groupqueue.core.messages import SUBGROUP_SEPARATOR, from_epoch_ms
 from groupqueue.core.operations.audit_log import Action, add_message_ids, record_action
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobState, JobView, Progress, read_jobs
@@ -40,6 +38,7 @@ from groupqueue.core.operations.bulk_planner import (
     plan_retries,
 )
 from groupqueue.core.operations.cancellation import GetResultMs, find_messages
+from groupqueue.core.operations.redrive_guard import RedriveGuard
 from groupqueue.core.shard_router import Shards
 from groupqueue.exceptions import GroupQueueError, ServerOutOfMemory, ServerUnavailable, WrongShards
 
@@ -135,9 +134,6 @@ class _JobRunner:
         """Maps the id of each message whose outcome is still unknown to the message's group."""
         self._cutoffs: dict[int, str] = {}
         self._scan_cursors: dict[int, str] = {}
-        self._failure_cursors: dict[int, str] = {}
-        self._new_failures: dict[str, int] = {}
-        """The lowest order of each group's messages that have failed again since the submission."""
         self._failed_groups: set[str] = set()
         self._failed_permanently = 0
         self._seconds_since_poll = 0.0
@@ -325,36 +321,20 @@ class _JobRunner:
         plan = plan_dead_letters(
             definition, refs, isolate_groups=True, pause_reason=reason, interrupted=interrupted
         )
-        return [(step, self._run_on_shard(shard, step)) for step in plan]
+        guard = RedriveGuard(self._codec, job.cutoff, to_tail=definition.to_tail)
+        return [(step, self._run_on_shard(shard, step, guard)) for step in plan]
 
-    def _run_on_shard(self, shard: int, step: Step) -> Flow[int]:
+    def _run_on_shard(self, shard: int, step: Step, guard: RedriveGuard) -> Flow[int]:
         def guarded(prefix: str) -> Flow[int]:
             self._check_layout()
-            yield from self._check_earlier_steps(prefix, step)
+            if left_out := (yield from guard.check(prefix, shard, step.redriven)):
+                raise GroupQueueError(
+                    f"group {min(left_out)!r} was left out, because an earlier message of it has"
+                    " failed again since the job was submitted"
+                )
             return (yield from step.perform(prefix))
 
         return self._shards.at(shard, guarded)
-
-    def _check_earlier_steps(self, prefix: str, step: Step) -> Flow[None]:
-        """Refuse to redrive a group whose earlier step has failed since the job was submitted."""
-        if not step.order:
-            return
-        shard = self._shards.number(prefix)
-        has_more = True
-        while has_more:
-            after = self._failure_cursors.get(shard, self._cutoffs[shard])
-            page, has_more = yield from read_after(prefix, self._codec, after)
-            for letter in page:
-                self._failure_cursors[shard] = letter.entry
-                if letter.redriven:  # Any other message came after all of the job's dead letters.
-                    order = self._new_failures.get(letter.group, get_order(letter))
-                    self._new_failures[letter.group] = min(order, get_order(letter))
-        for group in step.groups:
-            if self._new_failures.get(group, step.order) < step.order:
-                raise GroupQueueError(
-                    f"group {group!r} was left out, because an earlier message of it has failed"
-                    " again since the job was submitted"
-                )
 
     def _check_layout(self) -> None:
         layout = self._shards.layout

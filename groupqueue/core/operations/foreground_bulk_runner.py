@@ -23,10 +23,12 @@ from groupqueue.core.operations.audit_log import add_message_ids
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobKind
 from groupqueue.core.operations.bulk_planner import (
     PAUSE_REASON,
+    Step,
     find_paused_groups,
     plan_dead_letters,
     plan_resume,
 )
+from groupqueue.core.operations.redrive_guard import RedriveGuard
 from groupqueue.core.shard_router import Shards
 from groupqueue.exceptions import ServerUnavailable
 
@@ -53,11 +55,12 @@ def process_dead_letters(
     per_second: float | None = None,
     groups: set[str] | None = None,
     message_ids: set[str] | None = None,
+    guard: RedriveGuard | None = None,
 ) -> Flow[int]:
     """Redrive or drop the matching dead letters, one shard at a time, and return the count.
 
     The affected groups and messages are added to `groups` and `message_ids`, even if the operation
-    is interrupted.
+    is interrupted. A `guard` can leave groups out of a redrive.
     """
     yield from validate_filter(shards, selection)
     # The filter is passed to the runner separately for each shard.
@@ -65,7 +68,8 @@ def process_dead_letters(
     if shards.layout.in_use > 1 and not (selection.entries or selection.cutoff):
         # Exclude messages that are dead-lettered while earlier shards are being processed.
         selection = replace(selection, cutoff=(yield from newest_entries(shards)))
-    runner, shard_count = ForegroundRunner(job, codec, groups, message_ids), shards.layout.in_use
+    runner = ForegroundRunner(job, codec, groups, message_ids, guard)
+    shard_count = shards.layout.in_use
 
     def run_on_shard(prefix: str) -> Flow[int]:
         nonlocal shard_count
@@ -76,7 +80,8 @@ def process_dead_letters(
             )
         shard_count = shards.layout.in_use
         selection.refuse_bare_entries(shard_count)
-        return runner.run(prefix, selection.in_shard(shards.number(prefix)))
+        shard = shards.number(prefix)
+        return runner.run(prefix, selection.in_shard(shard), shard)
 
     yield from run_unless_resharding(shards, kind, run_on_shard)
     return runner.processed
@@ -91,15 +96,17 @@ class ForegroundRunner:
         codec: Codec,
         groups: set[str] | None = None,
         message_ids: set[str] | None = None,
+        guard: RedriveGuard | None = None,
     ) -> None:
         self.processed = 0
+        self._guard = guard
         self._groups = groups
         self._message_ids = message_ids
         self._job = job
         self._codec = codec
         self._delay_seconds = 0.0
 
-    def run(self, prefix: str, selection: DeadLetterFilter) -> Flow[int]:
+    def run(self, prefix: str, selection: DeadLetterFilter, shard: int = 0) -> Flow[int]:
         """Process a shard's matching dead letters, and return the total for all shards so far."""
         job = self._job
         if not (selection.entries or selection.cutoff):
@@ -118,10 +125,20 @@ class ForegroundRunner:
             for step in plan_dead_letters(job, refs, interrupted=interrupted):
                 if self._delay_seconds:
                     yield self._delay_seconds
-                if self._groups is not None:
-                    self._groups.update(step.groups)
-                if self._message_ids is not None:
-                    add_message_ids(self._message_ids, step.message_ids)
-                self.processed += yield from step.perform(prefix)
-                self._delay_seconds = step.size / job.per_second if job.per_second else 0.0
+                steps = [step]
+                if self._guard and (yield from self._guard.check(prefix, shard, step.redriven)):
+                    rest = [ref for ref in step.redriven if ref.group not in self._guard.left_out]
+                    steps = list(plan_dead_letters(job, rest))
+                self._delay_seconds = 0.0
+                for allowed in steps:
+                    yield from self._perform(prefix, allowed)
         return self.processed
+
+    def _perform(self, prefix: str, step: Step) -> Flow[None]:
+        if self._groups is not None:
+            self._groups.update(step.groups)
+        if self._message_ids is not None:
+            add_message_ids(self._message_ids, step.message_ids)
+        self.processed += yield from step.perform(prefix)
+        if self._job.per_second:
+            self._delay_seconds += step.size / self._job.per_second

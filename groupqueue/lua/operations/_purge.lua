@@ -81,6 +81,31 @@ local function count_leased(shard, group)
   return math.min(depth, get_batch_size(shard, group))
 end
 
+--@define record_purged
+-- Record the messages of a group or subgroup that follow its `leased` first ones, up to the position `last`, as
+-- cancelled. Call this before deleting them. A call records at most 100 messages or 1 MB.
+--@include try_read
+--@include format_int
+--@lazy record_removed
+local MAX_RECORDED = 100
+local MAX_RECORDED_BYTES = 1048576
+
+local function record_purged(shard, group, leased, last)
+  shard.purged = shard.purged or { count = 0, bytes = 0 }
+  local recorded = shard.purged
+  local elements = {}
+  for index = leased, last - 1 do
+    if recorded.count >= MAX_RECORDED or recorded.bytes >= MAX_RECORDED_BYTES then break end
+    local element = try_read("LINDEX", shard.prefix .. ":q:" .. group, format_int(index))
+    if not element then break end
+    table.insert(elements, element)
+    recorded.count = recorded.count + 1
+    recorded.bytes = recorded.bytes + #element
+  end
+  local is_behind = leased > 0
+  record_removed(shard, group, elements, "cancelled", is_behind)
+end
+
 --@define delete_behind_lease
 -- Delete the messages that follow a group's `leased` first ones, up to the position `last`, and return their number.
 -- The lease and the head's state remain. `trim(count)` must remove that many messages from the front of the list.

@@ -1,7 +1,7 @@
 -- purge: delete all messages of the given groups, or all that aren't leased.
 -- FLAGS allow-oom
 -- KEYS[1] prefix  routing key of the shard
--- ARGV[1] leased  keep | delete  what happens to leased messages and their leases
+-- ARGV[1] leased  keep | delete  what happens to leased messages and their leases; for keep, see record_purged
 -- ARGV[2] count   integer        number of groups, 1..100
 -- then per group: group
 -- Reply {groups with deleted messages, messages deleted, {id of a leased message that was kept, …}}
@@ -23,6 +23,7 @@
 --@include delete_scheduled
 --@include each_pair
 --@include count_leased
+--@include record_purged
 --@include delete_behind_lease
 local MAX_SCANNED = 1000
 
@@ -65,6 +66,7 @@ end
 -- Delete the messages of a group or subgroup, and return their number.
 local function delete_messages(name)
   local leased = keeps_leased and count_leased(shard, name) or 0
+  if keeps_leased then record_purged(shard, name, leased, math.huge) end
   if leased == 0 then return delete_group(shard, name) end
   local list = prefix .. ":q:" .. name
   local depth = redis.call("LLEN", list)

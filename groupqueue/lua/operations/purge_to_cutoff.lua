@@ -4,7 +4,7 @@
 -- ARGV[1] group      string
 -- ARGV[2] cutoff     string  from `explain`; see get_purge_cutoff
 -- ARGV[3] operation  string  unique id, used to detect retries
--- ARGV[4] leased     keep | delete  what happens to leased messages and their leases
+-- ARGV[4] leased     keep | delete  what happens to leased messages and their leases; for keep, see record_purged
 -- Reply {messages deleted, {id of a leased message that was kept, …}} | {0} if the messages can no longer be told apart
 --   from later messages, or if there are too many of both kinds to separate them in one call. A retry gets no ids.
 -- Invariants: the cutoff identifies the group's last message at the time, and "covers" everything up to that message.
@@ -32,6 +32,7 @@
 --@include record_call
 --@include parse_purge_cutoff
 --@include count_leased
+--@include record_purged
 --@include delete_behind_lease
 local MAX_SEARCHED = 1000
 local MAX_SEARCHED_BYTES = 4194304
@@ -159,6 +160,7 @@ if may_include_redriven(covered, ids, subgroups) or is_too_large_to_trim(covered
 local deleted = covered
 local kept_ids = {}
 local leased = keeps_leased and count_leased(shard, group) or 0
+if keeps_leased then record_purged(shard, group, leased, covered) end
 if leased > 0 then
   deleted = delete_behind_lease(shard, group, leased, covered, trim_list, kept_ids)
 elseif covered > 0 then
@@ -171,6 +173,7 @@ for _, subgroup in ipairs(subgroups) do
   if keeps_leased and count_leased(shard, subgroup) > 0 then
     table.insert(kept_ids, string.sub(subgroup, -ID_LENGTH))
   else
+    if keeps_leased then record_purged(shard, subgroup, 0, 1) end
     deleted = deleted + delete_group(shard, subgroup)
   end
 end

@@ -14,6 +14,7 @@ from groupqueue.management.tables import MAX_LOOKUP_CALLS
 from groupqueue.queues import Queue
 from groupqueue.reports.effects import Effect
 from groupqueue.reports.message_details import MessageDetails, find_message
+from groupqueue.reports.undone_groups import read_waiting_undone
 
 ARGUMENTS_REMAIN = (
     "A task's arguments can stay in its result, until that expires or drop-results deletes it."
@@ -56,6 +57,24 @@ def perform(effect: Effect, options: Options, act: Callable[[], ActionResult]) -
     if result.succeeded and effect.undone and shown is None:
         result = result.with_warning(effect.warn(format_call))
     return result
+
+
+def ask_about_undone_groups(queue: Queue, options: Options) -> str:
+    """Like `ask_about_undone_step`, for an action that lets a queue or a topic continue."""
+    undone = read_waiting_undone(queue, options.get("topic") or "")
+    options["confirmed_undone"] = bool(undone.names)
+    return join_lines(undone.warn(), "Continue?") if undone.names else ""
+
+
+def continue_groups(
+    queue: Queue, options: Options, act: Callable[[], ActionResult]
+) -> ActionResult:
+    """Act, and report any undone steps that `ask_about_undone_groups` didn't."""
+    if options.get("confirmed_undone"):
+        return act()
+    undone = read_waiting_undone(queue, options.get("topic") or "")
+    result = act()
+    return result.with_warning(undone.warn()) if result.succeeded and undone.names else result
 
 
 def append_consequence(result: ActionResult, consequence: str) -> ActionResult:

@@ -37,7 +37,9 @@ from groupqueue.management.subcommands.consequences import (
     ARGUMENTS_REMAIN,
     GROUPS_CONTINUE,
     append_consequence,
+    ask_about_undone_groups,
     ask_about_undone_step,
+    continue_groups,
     format_call,
     join_lines,
     look_up,
@@ -59,15 +61,14 @@ from groupqueue.reports.effects import (
     describe_released,
     read_arrival,
     read_removal,
-    warn_about_resume,
 )
 from groupqueue.reports.redrives import (
     describe_redrive,
-    read_groups_with_dead_letters,
     read_preview,
     warn_about_redrive,
 )
 from groupqueue.reports.topic_details import describe_unfinished
+from groupqueue.reports.undone_groups import read_undone_groups
 
 _PURGED_GROUP_CONTINUES = (
     "Delayed messages, and others that join the group later, will run unless it is paused."
@@ -101,12 +102,16 @@ def _pause_topic(context: ActionContext, options: Options) -> ActionResult:
 
 @action_handler
 def _resume_topic(context: ActionContext, options: Options) -> ActionResult:
-    return topics.resume(context, options["topic"])
+    return continue_groups(
+        context.queue, options, partial(topics.resume, context, options["topic"])
+    )
 
 
 @action_handler
 def _retry_topic(context: ActionContext, options: Options) -> ActionResult:
-    return topics.submit_job(context, "retry", options["topic"], per_second=options["per_second"])
+    topic, per_second = options["topic"], options["per_second"]
+    submit = partial(topics.submit_job, context, "retry", topic, per_second=per_second)
+    return continue_groups(context.queue, options, submit)
 
 
 @action_handler
@@ -131,8 +136,8 @@ def _stop(context: ActionContext, _: Options) -> ActionResult:
 
 
 @action_handler
-def _start(context: ActionContext, _: Options) -> ActionResult:
-    return queues.start(context)
+def _start(context: ActionContext, options: Options) -> ActionResult:
+    return continue_groups(context.queue, options, partial(queues.start, context))
 
 
 @action_handler
@@ -154,7 +159,9 @@ def _skip(context: ActionContext, options: Options) -> ActionResult:
 @action_handler
 def _release(context: ActionContext, options: Options) -> ActionResult:
     max_token = options.get("confirmed_token")
-    return groups.release(context, options["group"], options["token"], max_token=max_token)
+    group = options["group"]
+    release = partial(groups.release, context, group, options["token"], max_token=max_token)
+    return perform(GroupEffects(context.queue, group).release(), options, release)
 
 
 @action_handler
@@ -182,11 +189,12 @@ def _reschedule(context: ActionContext, options: Options) -> ActionResult:
 @action_handler
 def _redrive(context: ActionContext, options: Options) -> ActionResult:
     selection = options.get("confirmed_selection") or arguments.get_dead_letter_selection(options)
+    previewed_cutoff = context.queue.newest_entries()
     preview = read_preview(context.queue, selection)
     shown = options.get("confirmed_preview")
     if shown is not None and not preview.was_shown(shown):
         return bulk.refuse_redrive()
-    result = _run_redrive(context, selection, options)
+    result = _run_redrive(context, selection, previewed_cutoff, options)
     if result.succeeded and shown is None:
         for warning in warn_about_redrive(preview, format_call):
             result = result.with_warning(warning)
@@ -194,14 +202,22 @@ def _redrive(context: ActionContext, options: Options) -> ActionResult:
 
 
 def _run_redrive(
-    context: ActionContext, selection: DeadLetterFilter, options: Options
+    context: ActionContext, selection: DeadLetterFilter, previewed_cutoff: str, options: Options
 ) -> ActionResult:
     to_tail, per_second = options["to_tail"], options["per_second"]
     if options["background"]:
         return bulk.submit_job(
             context, "redrive", selection, to_tail=to_tail, per_second=per_second
         )
-    result = bulk.redrive(context, selection, to_tail=to_tail, per_second=per_second)
+    result = bulk.redrive(
+        context,
+        selection,
+        previewed_cutoff=previewed_cutoff,
+        to_tail=to_tail,
+        per_second=per_second,
+    )
+    if result.warnings:  # The hint's command would delete the dead letters that were left out.
+        return result
     for key, option in (("upto", "cutoff"), ("until", "until")):
         if cutoff := result.data.get(key):
             command = format_command_line(context.queue.name, f"drop --{option} {cutoff}")
@@ -254,7 +270,7 @@ def _resume_prompt(queue: Queue, options: Options) -> str:
     rate = f" at {options['per_second']:g} per second" if options["per_second"] else ""
     return join_lines(
         "Each group retries its failed message, and then runs the later ones.",
-        warn_about_resume([view.group for view in halted], read_groups_with_dead_letters(queue)),
+        read_undone_groups(queue).among(view.group for view in halted).warn(),
         f"Resume {count} ({bulk.describe_filter(selection)}){rate}?",
     )
 
@@ -270,10 +286,8 @@ def _skip_prompt(queue: Queue, options: Options) -> str:
 def _release_prompt(queue: Queue, options: Options) -> str:
     explanation = queue.explain(options["group"])
     options["confirmed_token"] = explanation.last_token
-    effect = GroupEffects(queue, options["group"]).release()
     return join_lines(
-        effect.describe(format_call),
-        effect.warn(format_call),
+        show_effect(GroupEffects(queue, options["group"]).release(), options),
         f"Release the lease on group {identifier(options['group'])}"
         f" ({excerpt(explanation.reason)})? The current handler may keep running while the group"
         " continues: with the same message, or with the next one if that message was cancelled.",
@@ -521,12 +535,14 @@ WRITE_SUBCOMMANDS = (
         name="resume-topic",
         help="Resume a paused topic or task.",
         handle=_resume_topic,
+        get_warning=ask_about_undone_groups,
         add_arguments=arguments.add_topic,
     ),
     Subcommand(
         name="retry-topic",
         help="Submit a bulk job that retries a topic's failing groups now.",
         handle=_retry_topic,
+        get_warning=ask_about_undone_groups,
         add_arguments=_add_retry_topic_arguments,
     ),
     Subcommand(
@@ -542,7 +558,12 @@ WRITE_SUBCOMMANDS = (
         handle=_stop,
         get_prompt=_stop_prompt,
     ),
-    Subcommand(name="start", help="Start a stopped queue.", handle=_start),
+    Subcommand(
+        name="start",
+        help="Start a stopped queue.",
+        handle=_start,
+        get_warning=ask_about_undone_groups,
+    ),
     Subcommand(
         name="rate",
         help="Set the rate limit of the queue or of a group.",

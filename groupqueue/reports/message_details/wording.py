@@ -132,6 +132,6 @@ def _describe_unknown(queue: str, details: MessageDetails) -> str:
         history = _("The history is empty; workers need a restart after HISTORY is set.")
     others = _(
         "RESULT_RETENTION keeps task results, and DEAD_RETENTION limits dead letters. Deleted"
-        " messages appear only in the audit log."
+        " messages may appear only in the audit log."
     )
     return " ".join((_("It wasn't found, and there is no record of its outcome."), history, others))
