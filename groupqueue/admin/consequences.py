@@ -25,7 +25,7 @@ def with_effect(button: Button, effect: Effect, context: PageContext) -> Button:
     A button without a dialog only gets one if an earlier step stays undone.
     """
     button = replace(button, shown=effect.summary)
-    if not (button.confirmation or effect.undone):
+    if not (button.confirmation or effect.passes_step):
         return button
     format_call = get_call_formatter(context)
     sentences = (button.confirmation, effect.describe(format_call))

@@ -6,6 +6,7 @@ again, and refuses if the operator should have been told something else.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
@@ -24,7 +25,11 @@ from groupqueue.core.inspection.explanations import decode_explanation
 from groupqueue.core.inspection.inactive_message_finder import Matches, Query, look_up
 from groupqueue.core.inspection.redrive_preview import MAX_GROUP_CALLS, MAX_PER_GROUP, has_steps
 from groupqueue.core.inspection.snapshot import GroupView
-from groupqueue.core.inspection.stored_messages import StoredMessage
+from groupqueue.core.inspection.stored_messages import (
+    CANCELLED_EXPIRY,
+    StoredMessage,
+    get_expiry_ms,
+)
 from groupqueue.core.message_validation import validate_group
 from groupqueue.core.messages import split_element
 from groupqueue.core.text_formatting import printable
@@ -36,7 +41,6 @@ from groupqueue.reports.message_details import MessageDetails
 MAX_EXAMPLES = 3
 MAX_EXAMINED = 10
 
-_CANCELLED_EXPIRY = 2  # See lua/common/_constants.lua.
 _UNFINISHED_STATES = (
     "waiting", "running", "retrying", "halted", "scheduled", "outbox", "rejected", "kept",
 )  # fmt: skip
@@ -70,11 +74,18 @@ class Effect:
     """The earlier steps that are dead letters, in their original order."""
     is_complete: bool = True
     """False if older dead letters weren't searched."""
+    expired: StoredMessage | None = None
+    """The message in `next`, if it will be dropped instead of running."""
+
+    @property
+    def passes_step(self) -> bool:
+        """Whether later steps would run without an earlier one."""
+        return bool(self.undone or self.expired)
 
     @property
     def summary(self) -> str:
         """The facts that the operator confirms, for `was_shown`."""
-        facts = (self.is_running, bool(self.obstacle), bool(self.undone))
+        facts = (self.is_running, bool(self.obstacle), bool(self.undone), bool(self.expired))
         return "".join(str(int(fact)) for fact in facts) + self._quoted_id
 
     @property
@@ -83,12 +94,14 @@ class Effect:
 
     def was_shown(self, summary: str) -> bool:
         """Return whether an operator who has confirmed another effect knows enough about this."""
-        was_running, had_obstacle, had_undone = (digit == "1" for digit in summary[:3].ljust(3))
+        facts = (digit == "1" for digit in summary[:4].ljust(4))
+        was_running, had_obstacle, had_undone, had_expired = facts
         return self.kind == "none" or (
-            summary[3:] == self._quoted_id
+            summary[4:] == self._quoted_id
             and was_running == self.is_running
             and (bool(self.obstacle) or not had_obstacle)
             and (had_undone or not self.undone)
+            and (had_expired or not self.expired)
         )
 
     def describe(self, format_call: FormatCall) -> str:
@@ -103,12 +116,19 @@ class Effect:
         if self.kind == "arrival":
             position = _("It will run after the messages that are in its group now.")
             return f"{position} {obstacle}".rstrip() if self.head else obstacle
-        if obstacle or not self.next:
+        if obstacle or self.expired or not self.next:
             return obstacle
         return _("%s will run, followed by the group's later messages.") % format_call(self.next)
 
     def warn(self, format_call: FormatCall) -> str:
-        """Say whether an earlier step has failed and stays undone."""
+        """Say whether an earlier step has failed or expired, and stays undone."""
+        undone = self._describe_undone(format_call)
+        if not self.expired:
+            return undone
+        text = _("%s has expired, so it will be dropped. Later steps will run without it.")
+        return f"{text % format_call(self.expired)} {undone}".rstrip()
+
+    def _describe_undone(self, format_call: FormatCall) -> str:
         if not self.undone:
             return "" if self.is_complete else describe_unchecked()
         params = {"call": format_call(self.undone[0].message), "count": len(self.undone) - 1}
@@ -209,6 +229,7 @@ class GroupEffects:
             next_id=head.id if head else "",
             obstacle=self._find_obstacle(ends_halt=True, ends_pause=ends_pause),
             undone=self._get_undone_before_last(),
+            expired=head if head and has_expired(head) else None,
         )
 
     def release(self) -> Effect:
@@ -317,6 +338,7 @@ class GroupEffects:
             kind="removal",
             next=following,
             next_id=following.id if following else "",
+            expired=following if following and has_expired(following) else None,
             is_last=following is None,
             head=self._first[0] if self._first and not is_first else None,
             obstacle=self._find_obstacle(ends_halt=is_first, ends_pause=False),
@@ -386,6 +408,11 @@ def glance_at_start(group: GroupView) -> Effect:
     return Effect(kind="start", next_id=group.head_id)
 
 
+def has_expired(message: StoredMessage) -> bool:
+    """Return whether a message would be dropped instead of running."""
+    return get_expiry_ms(message) <= time.time() * 1000
+
+
 def describe_unchecked() -> str:
     """Say that an earlier step may have failed, because only some dead letters were read."""
     return _("Only the newest dead letters were checked for an earlier step that stays undone.")
@@ -410,5 +437,5 @@ def _decode_state(reply: Any) -> _State:
         is_paused=record.rpartition(b"\n")[2].startswith(b"paused"),
         is_stopped=explanation.stopped_since is not None,
         is_doomed=bool(fields["doomed"]),
-        is_head_cancelled=expires_ms == _CANCELLED_EXPIRY,
+        is_head_cancelled=expires_ms == CANCELLED_EXPIRY,
     )

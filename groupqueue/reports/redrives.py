@@ -17,7 +17,7 @@ from groupqueue.core.inspection.redrive_preview import (
 )
 from groupqueue.core.text_formatting import printable
 from groupqueue.queues import Queue
-from groupqueue.reports.effects import FormatCall, describe_unchecked
+from groupqueue.reports.effects import FormatCall, describe_unchecked, has_expired
 
 MAX_NAMES = 8
 
@@ -44,6 +44,11 @@ def preview_with_followers(queue: Queue, letter: DeadLetter) -> tuple[list[str],
         return [other.entry for other in letters], known.preview(letters, is_exact=True)
 
     return view.run(read())
+
+
+def passes_step(preview: RedrivePreview) -> bool:
+    """Return whether a redrive lets steps run without an earlier one that has failed or expired."""
+    return preview.passes_failure or _get_expired(preview) is not None
 
 
 def describe_redrive(preview: RedrivePreview) -> str:
@@ -81,6 +86,13 @@ def warn_about_redrive(preview: RedrivePreview, format_call: FormatCall) -> list
             preview.orphan_groups,
         )
         warnings.append(text % preview.orphan_groups)
+    if expired := _get_expired(preview):
+        params = {"call": format_call(expired.message), "group": printable(expired.group)}
+        text = _(
+            "Expired steps, such as %(call)s in %(group)s, will be dropped. Later steps will run"
+            " without them."
+        )
+        warnings.append(text % params)
     if preview.followers_left:
         text = ngettext(
             "%d later step that was dead-lettered along with these isn't included, and stays"
@@ -93,3 +105,8 @@ def warn_about_redrive(preview: RedrivePreview, format_call: FormatCall) -> list
     if not preview.is_complete:
         warnings.append(describe_unchecked())
     return warnings
+
+
+def _get_expired(preview: RedrivePreview) -> DeadLetter | None:
+    letter = preview.first_to_expire
+    return letter if letter and has_expired(letter.message) else None

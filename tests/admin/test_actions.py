@@ -364,12 +364,14 @@ def test_release_only_affects_the_displayed_lease(
     shard.claim("worker-2", visibility=300)
 
     assert get_levels(manager.post(stale.action, stale.fields, follow=True)) == ["warning"]
+    form = get_page(manager, admin_url("group"), group="order-17").action("release", "order-17")
+    without_effect = stale.fields | {"shown": ""}  # Then only the token tells the leases apart.
+    assert get_levels(manager.post(stale.action, without_effect, follow=True)) == ["warning"]
     for token in ("", "x", "9" * 5000):
-        response = manager.post(stale.action, stale.fields | {"token": token}, follow=True)
+        response = manager.post(form.action, form.fields | {"token": token}, follow=True)
         assert get_levels(response) == ["error"]
     assert get_queue().explain("order-17").state == "leased"
 
-    form = get_page(manager, admin_url("group"), group="order-17").action("release", "order-17")
     response = manager.post(form.action, form.fields, follow=True)
     assert get_levels(response) == ["success", "warning"]
     assert "worker-2" in get_messages(response)[1][1]

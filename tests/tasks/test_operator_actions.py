@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import io
 import sys
+import time
 from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any
@@ -21,6 +22,7 @@ from django.urls import reverse
 from groupqueue import BulkJob, DeadLetterFilter, conf, get_queue, publish
 from groupqueue.core import calls
 from groupqueue.core.inspection import recent_dead_letters, redrive_preview
+from groupqueue.reports import effects
 from groupqueue.testing import run_until_empty
 from groupqueue.transport import flows
 from support.servers import wait_for_next_ms
@@ -589,6 +591,29 @@ def test_list_sends_the_operator_to_a_group_whose_earlier_step_is_undone(
     assert "An earlier step, charge(17), is a dead letter" in form.text
     shop.submit(form)
     assert shop.work() == ["pack", "ship"]
+
+
+@pytest.mark.parametrize("policy", ["halt_named", "dead_letter_group"])
+def test_failed_step_that_has_expired_comes_with_a_warning(
+    open_shop: Any, monkeypatch: pytest.MonkeyPatch, policy: str
+) -> None:
+    shop = open_shop(policy)
+    shop.jobs.charge.using(expires_in=3600).enqueue(17)
+    shop.jobs.ship.enqueue(17)
+    shop.work("charge")
+    action, target = ("retry", "order-17") if policy == "halt_named" else ("redrive", "--all")
+    outdated = shop.form(action, "errors", start="0")
+    assert "dropped" not in outdated.text
+
+    monkeypatch.setattr(effects, "time", SimpleNamespace(time=lambda: time.time() + 7200))
+
+    form = shop.form(action, "group" if action == "retry" else "errors", group="order-17")
+    assert "charge(17)" in form.text
+    assert "be dropped" in form.text
+    assert "be dropped" in answer(monkeypatch, "n\n", action, target)
+    if action == "retry":
+        assert "Nothing was changed" in shop.submit(outdated)
+    assert shop.work() == []
 
 
 def test_run_again_is_logged_once(open_shop: Any) -> None:

@@ -39,7 +39,12 @@ from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
 from groupqueue.reports.dead_letter_export import export_dead_letters
 from groupqueue.reports.glossary import REASONS
-from groupqueue.reports.redrives import describe_redrive, read_preview, warn_about_redrive
+from groupqueue.reports.redrives import (
+    describe_redrive,
+    passes_step,
+    read_preview,
+    warn_about_redrive,
+)
 
 PAGE_SIZE = 25
 # The first page of a filtered list scans at least this many dead letters, to count the matches.
@@ -223,7 +228,7 @@ def redrive_button(
         fields=[rate_field(), reason_field()],
         hidden=_get_job_fields(selection, total),
         shown=preview.summary,
-        is_safe=not preview.passes_failure,
+        is_safe=not passes_step(preview),
     )
 
 

@@ -28,6 +28,7 @@ from groupqueue.core.inspection.inactive_message_finder import Query, look_up
 from groupqueue.core.inspection.message_status import read_queued_statuses
 from groupqueue.core.inspection.partial_reads import SkippedShards
 from groupqueue.core.inspection.recent_dead_letters import scan_recent
+from groupqueue.core.inspection.stored_messages import get_expiry_ms
 from groupqueue.core.shard_router import Shards
 
 MAX_PER_GROUP = 200
@@ -54,6 +55,8 @@ class RedrivePreview(NamedTuple):
     """The number of followers that stay, although their cause is selected."""
     is_complete: bool
     """Whether all dead letters that may precede the selected ones were read."""
+    first_to_expire: DeadLetter | None
+    """The selected step with the earliest expiry. It may have none."""
 
     @property
     def passes_failure(self) -> bool:
@@ -148,7 +151,7 @@ class KnownLetters:
                     passed.setdefault(group, letter)
                 elif cause_id in ids:
                     followers_left += 1
-        has_groups = any(has_steps(letter.group, letter.message.id) for letter in ordered)
+        steps = [letter for letter in ordered if has_steps(letter.group, letter.message.id)]
         return RedrivePreview(
             size=len(ordered) if is_exact else None,
             names=tuple(Counter(letter.message.name for letter in ordered).items()),
@@ -156,7 +159,8 @@ class KnownLetters:
             passed_groups=len(passed),
             orphan_groups=len(orphan_groups.difference(passed)),
             followers_left=followers_left,
-            is_complete=self.is_complete or (is_exact and not has_groups),
+            is_complete=self.is_complete or (is_exact and not steps),
+            first_to_expire=min(steps, key=lambda step: get_expiry_ms(step.message), default=None),
         )
 
 

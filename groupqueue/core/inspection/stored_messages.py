@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import datetime
+import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from groupqueue.common.compat import accept_old_names
@@ -12,6 +13,8 @@ from groupqueue.core.codec import Codec, Content
 from groupqueue.core.display_names import get_name
 from groupqueue.core.inspection.snapshot import decode_text
 from groupqueue.core.messages import from_epoch_ms, split_element
+
+CANCELLED_EXPIRY = 2  # See lua/common/_constants.lua.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,6 +36,7 @@ class StoredMessage:
     headers: Mapping[str, Any] = field(repr=False)
     published_at: datetime.datetime
     size_bytes: int
+    _expires_ms: int = field(default=0, repr=False, compare=False)
 
     @property
     def name(self) -> str:
@@ -102,8 +106,14 @@ def agenda_decoder(codec: Codec) -> Callable[[Any], ScheduledPage]:
 
 def decode_message(element: bytes, codec: Codec) -> StoredMessage:
     """Decode an element of a group's list. A corrupt message gets an empty topic."""
-    message_id, published_ms, _, body = split_element(element)
-    return decode_body(message_id, published_ms, body, codec)
+    message_id, published_ms, expires_ms, body = split_element(element)
+    message = decode_body(message_id, published_ms, body, codec)
+    return replace(message, _expires_ms=expires_ms) if expires_ms > CANCELLED_EXPIRY else message
+
+
+def get_expiry_ms(message: StoredMessage) -> float:
+    """Return when a message expires, in epoch milliseconds, or infinity if it doesn't."""
+    return message._expires_ms or math.inf
 
 
 def decode_body(message_id: str, published_ms: int, body: bytes, codec: Codec) -> StoredMessage:

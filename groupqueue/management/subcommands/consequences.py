@@ -43,7 +43,7 @@ def show_effect(effect: Effect, options: Options) -> str:
 
 def ask_about_undone_step(effect: Effect, options: Options) -> str:
     """Return a prompt if an action that normally needs none would pass an earlier step."""
-    return join_lines(show_effect(effect, options), "Continue?") if effect.undone else ""
+    return join_lines(show_effect(effect, options), "Continue?") if effect.passes_step else ""
 
 
 def perform(effect: Effect, options: Options, act: Callable[[], ActionResult]) -> ActionResult:
@@ -54,7 +54,7 @@ def perform(effect: Effect, options: Options, act: Callable[[], ActionResult]) -
     result = act()
     if effect.kind == "removal" and not options["json"]:
         result = append_consequence(result, effect.describe(format_call))
-    if result.succeeded and effect.undone and shown is None:
+    if result.succeeded and effect.passes_step and shown is None:
         result = result.with_warning(effect.warn(format_call))
     return result
 

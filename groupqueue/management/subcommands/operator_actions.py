@@ -64,6 +64,7 @@ from groupqueue.reports.effects import (
 )
 from groupqueue.reports.redrives import (
     describe_redrive,
+    passes_step,
     read_preview,
     warn_about_redrive,
 )
@@ -361,7 +362,7 @@ def _redrive_warning(queue: Queue, options: Options) -> str:
     selection = arguments.get_dead_letter_selection(options)
     selection = replace(selection, cutoff=selection.cutoff or queue.newest_entries())
     preview = read_preview(queue, selection)
-    if not preview.passes_failure:
+    if not passes_step(preview):
         return ""
     options["confirmed_selection"] = selection
     options["confirmed_preview"] = preview.summary
