@@ -162,6 +162,9 @@ def _release(context: ActionContext, options: Options) -> ActionResult:
     max_token = options.get("confirmed_token")
     group = options["group"]
     release = partial(groups.release, context, group, options["token"], max_token=max_token)
+    token = context.queue.explain(group).group.token
+    if not token or (max_token is not None and token > max_token):
+        return release()  # The lease has ended, or the group is concurrent and has no steps.
     return perform(GroupEffects(context.queue, group).release(), options, release)
 
 
