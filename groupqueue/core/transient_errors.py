@@ -11,7 +11,9 @@ from __future__ import annotations
 import contextlib
 import errno
 from collections.abc import Callable
+from itertools import dropwhile
 from traceback import walk_tb
+from types import FrameType
 
 from groupqueue.core.database_errors import SCHEMA_ERRORS, ErrorKind, classify
 from groupqueue.core.exception_chains import get_cause, get_context, get_members, get_traceback
@@ -43,6 +45,7 @@ _TRANSIENT_PATHS = frozenset(
         "httpcore.TimeoutException",
         "httpx.NetworkError",
         "httpx.TimeoutException",
+        "paramiko.ssh_exception.NoValidConnectionsError",
         "pika.adapters.utils.connection_workflow.AMQPConnectorStackTimeout",
         "pika.exceptions.AMQPConnectionError",
         "pymongo.errors.ConnectionFailure",  # Another thread got the socket's error.
@@ -70,8 +73,15 @@ _TRANSIENT_PATHS = frozenset(
         "valkey.exceptions.TimeoutError",
     }
 )
-# HTTPError subclasses URLError, but means that the server did respond.
-_EXCLUDED_PATHS = frozenset({"urllib.error.HTTPError"})
+# These subclass one of the above, but mean that the server did respond.
+_EXCLUDED_PATHS = frozenset(
+    {
+        "pika.exceptions.AuthenticationError",
+        "pika.exceptions.ProbableAccessDeniedError",
+        "pika.exceptions.ProbableAuthenticationError",
+        "urllib.error.HTTPError",
+    }
+)
 _UNREACHABLE_ERRNOS = frozenset(
     {errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETRESET, errno.ENETUNREACH}
 )
@@ -126,8 +136,10 @@ def _is_transient(
     with contextlib.suppress(Exception):  # `errno` can be any object.
         if isinstance(error, OSError) and error.errno in _UNREACHABLE_ERRNOS:
             return True
+    if _has_retried_responses(error):
+        return False
     for base in type(error).__mro__:
-        path = f"{base.__module__}.{base.__qualname__}"
+        path = _get_class_path(base)
         if path in _EXCLUDED_PATHS:
             return False
         if path in _TRANSIENT_PATHS or base.__name__ in _TRANSIENT_NAMES:
@@ -137,20 +149,16 @@ def _is_transient(
 
 def _get_wrapped(error: BaseException, is_project_file: FileTest) -> BaseException | None:
     """Return the error that a library replaced with `error`, without using `raise … from`."""
-    frames = [frame for frame, _line in walk_tb(get_traceback(error))]
+    frames = _list_frames(error)
     if not frames or is_project_file(frames[-1].f_code.co_filename):
         return None
     # A built-in exception, such as KeyError, is a bug in the library's own `except` block.
     if type(error).__module__ == "builtins" or _has_response(error):
         return None
 
-    # An exception's traceback starts at the frame that caught it.
     context = get_context(error)
-    caught = None if context is None else get_traceback(context)
-    if caught is not None and caught.tb_frame in frames:
-        handling = frames[frames.index(caught.tb_frame) :]
-        if not any(is_project_file(frame.f_code.co_filename) for frame in handling):
-            return context
+    if context is not None and _is_handled_by_library(context, frames, is_project_file):
+        return context
 
     # Some libraries store the error, and raise their own after the `except` block. If the stored
     # error is the context, it was the project that caught it and passed it on.
@@ -161,6 +169,26 @@ def _get_wrapped(error: BaseException, is_project_file: FileTest) -> BaseExcepti
     return None
 
 
+def _is_handled_by_library(
+    context: BaseException, frames: list[FrameType], is_project_file: FileTest
+) -> bool:
+    """Return whether only libraries handled `context`, on the way to an error with `frames`."""
+    # The outermost frame that both errors have passed is the one that caught the context. It isn't
+    # always the first of its traceback, because asgiref raises it again in another thread.
+    passed = set(_list_frames(context))
+    handling = list(dropwhile(lambda frame: frame not in passed, frames))
+    has_project = any(is_project_file(frame.f_code.co_filename) for frame in handling)
+    return bool(handling) and not has_project
+
+
+def _has_retried_responses(error: BaseException) -> bool:
+    """Return whether urllib3 has given up after error responses or redirects."""
+    with contextlib.suppress(Exception):  # A class can override `__dict__`.
+        reason = vars(error).get("reason")
+        return _get_class_path(type(reason)) == "urllib3.exceptions.ResponseError"
+    return False
+
+
 def _has_response(error: BaseException) -> bool:
     """Return whether a server responded, as after a client's own retry of a lost connection."""
     with contextlib.suppress(Exception):  # A property can raise anything.
@@ -169,3 +197,11 @@ def _has_response(error: BaseException) -> bool:
                 if getattr(source, name, None) in range(100, 600):
                     return True
     return False
+
+
+def _list_frames(error: BaseException) -> list[FrameType]:
+    return [frame for frame, _line in walk_tb(get_traceback(error))]
+
+
+def _get_class_path(cls: type) -> str:
+    return f"{cls.__module__}.{cls.__qualname__}"

@@ -141,6 +141,13 @@ def call_requests(port: int, seconds: float) -> None:
     requests.get(get_url(port), timeout=seconds).raise_for_status()
 
 
+def call_requests_with_retry(port: int, seconds: float) -> None:
+    retry = urllib3.Retry(total=0, status_forcelist=[500])
+    with requests.Session() as session:
+        session.mount("http://", requests.adapters.HTTPAdapter(max_retries=retry))
+        session.get(get_url(port), timeout=seconds)
+
+
 def call_slack(port: int, seconds: float) -> None:
     slack_sdk.WebClient(DUMMY, get_url(port), timeout=seconds, retry_handlers=[]).api_test()
 
@@ -191,6 +198,7 @@ HTTP_CALLS = (
     call_openai_async,
     call_opensearch,
     call_requests,
+    call_requests_with_retry,
     call_slack,
     call_stripe,
     call_urllib,

@@ -52,6 +52,7 @@ def test_network_errors_are_transient() -> None:
         fake_error("httpx2.RemoteProtocolError"),
         fake_error("pymongo.errors.ConnectionFailure"),
         fake_error("urllib3.exceptions.MaxRetryError"),
+        fake_error("paramiko.ssh_exception.NoValidConnectionsError", OSError),
         fake_error("botocore.exceptions.HTTPClientError"),
         ExceptionGroup("tasks", [TimeoutError(), ConnectionResetError()]),
     ):
@@ -62,11 +63,16 @@ def test_network_errors_are_transient() -> None:
 def test_application_errors_are_not_transient() -> None:
     http_error = urllib.error.HTTPError("http://a", 500, "broken", {}, None)  # type: ignore[arg-type]
     http_error.close()
+    retried_responses = fake_error("urllib3.exceptions.MaxRetryError")
+    vars(retried_responses)["reason"] = fake_error("urllib3.exceptions.ResponseError")
+    pika_error = type(fake_error("pika.exceptions.AMQPConnectionError"))
     for error in (
         ValueError(),
         FileNotFoundError(),
         PermissionError(),
         http_error,
+        retried_responses,
+        fake_error("pika.exceptions.ProbableAuthenticationError", pika_error),
         django.db.IntegrityError(),
         django.db.ProgrammingError(),
         redis.ResponseError(),

@@ -10,6 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from asgiref.sync import async_to_sync, sync_to_async
 from django.db import OperationalError
 
 from groupqueue import Delivery, get_queue, handler, publish, registry
@@ -73,6 +74,15 @@ def fail(error_class=ClientError, *args):
 def hide():
     raise ClientError from None
 
+async def afail():
+    fail()
+
+def decorate(function):
+    try:
+        function()
+    except OSError:
+        fail()
+
 def store():
     try:
         connect()
@@ -93,6 +103,17 @@ def recover(fallback: Callable[[OSError], object]) -> None:
         fallback(error)
 
 
+async def arecover() -> None:
+    try:
+        client.connect()
+    except ConnectionError:
+        await sync_to_async(client.fail)()  # As in `await Order.objects.aget()`.
+
+
+def connect() -> None:
+    client.connect()
+
+
 def raise_own_error(*_: object) -> None:
     raise client.ClientError
 
@@ -103,6 +124,7 @@ def raise_own_error(*_: object) -> None:
         pytest.param(partial(client.request, client.fail), "retry", id="wrapped"),
         pytest.param(partial(client.request, client.hide), "retry", id="from None"),
         pytest.param(client.store, "retry", id="stored"),
+        pytest.param(partial(client.decorate, connect), "retry", id="decorator"),
         pytest.param(client.fail, "dead", id="no outage"),
         pytest.param(
             partial(client.request, partial(client.fail, client.ServerError)), "dead", id="HTTP 500"
@@ -115,6 +137,10 @@ def raise_own_error(*_: object) -> None:
         pytest.param(partial(recover, lambda _: client.fail()), "dead", id="project's fallback"),
         pytest.param(
             partial(recover, partial(client.fail, client.ClientError)), "dead", id="passed on"
+        ),
+        pytest.param(async_to_sync(arecover), "dead", id="sync_to_async"),
+        pytest.param(
+            partial(recover, lambda _: async_to_sync(client.afail)()), "dead", id="async_to_sync"
         ),
     ],
 )
