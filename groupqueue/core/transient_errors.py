@@ -136,14 +136,12 @@ def _is_transient(
     with contextlib.suppress(Exception):  # `errno` can be any object.
         if isinstance(error, OSError) and error.errno in _UNREACHABLE_ERRNOS:
             return True
-    if _has_retried_responses(error):
-        return False
     for base in type(error).__mro__:
         path = _get_class_path(base)
         if path in _EXCLUDED_PATHS:
             return False
         if path in _TRANSIENT_PATHS or base.__name__ in _TRANSIENT_NAMES:
-            return True
+            return not _has_retried_responses(error)
     return None
 
 

@@ -13,6 +13,8 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
+from django import db
+
 from groupqueue import signals
 from groupqueue.common.command_lines import format_command_line
 from groupqueue.common.manage_command import get_program, get_project_options, quote_argument
@@ -149,7 +151,7 @@ class AttemptLines:
             return
         awaited = "until the code fits them" if self._reloads else "for a worker that can run them"
         notes = (
-            f"Its calls wait {awaited}. To discard them all:",
+            f"Such calls wait {awaited}. To discard every queued call of this task:",
             format_command_line(delivery.queue, "cancel-topic", delivery.name),
         )
         self._print_attempt([delivery], "waiting", None, failure=failure._replace(notes=notes))
@@ -265,7 +267,10 @@ def _describe_error(
         cause = None if error._absent_path else get_cause(error)
         traceback = trim_import_traceback(_get_new_traceback(cause, ""))
         return _Failure(get_message(error), traceback)  # It may end with advice, so keep it whole.
-    summary = _summarize(format_error(error))
+    text = format_error(error)
+    if isinstance(error, db.Error):  # PostgreSQL's later lines quote the statement, or give hints.
+        text = text.partition("\n")[0]
+    summary = _summarize(text)
     traceback = _get_new_traceback(error, name)
     if not traceback:
         return _Failure(summary)

@@ -65,7 +65,7 @@ class Source:
     is_isolated: bool = False
     """Whether this is the isolation process, which only claims quarantined messages."""
     reloads: bool = False
-    """The --reload option."""
+    """Whether a call that needs other code waits for --reload, instead of using attempts."""
     last_token: int = 0
     """The highest token received."""
     paused_topics: Sequence[str] = ()

@@ -134,7 +134,8 @@ class WorkerProcess:
         """Set when the supervisor confirms that the worker's other processes have exited."""
 
         # Claiming messages.
-        sources = _create_sources(options)
+        # Without the lines, nothing would say that a call is waiting for a reload.
+        sources = _create_sources(options, reloads=options.reload and lines is not None)
         self._table = LeaseTable(
             concurrency=options.concurrency,
             max_messages=options.max_messages,
@@ -505,7 +506,7 @@ class WorkerProcess:
                 line = line[written:]
 
 
-def _create_sources(options: WorkerOptions) -> list[Source]:
+def _create_sources(options: WorkerOptions, *, reloads: bool) -> list[Source]:
     """Return a source for the first shard of each queue. The dispatcher adds the other shards."""
     configs = [conf.get_config(queue) for queue in options.queues]
     return [
@@ -516,7 +517,7 @@ def _create_sources(options: WorkerOptions) -> list[Source]:
             queue_index=index,
             max_batch=options.batch,
             is_isolated=options.is_isolated,
-            reloads=options.reload,
+            reloads=reloads,
         )
         for index, config in enumerate(configs)
     ]

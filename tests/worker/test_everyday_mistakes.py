@@ -128,14 +128,17 @@ def test_import_that_needs_a_server_is_repeated_silently(site: Site) -> None:
     site.append(
         "shop/tasks.py",
         "print('importing', flush=True)\n"
-        "if not (settings.BASE_DIR / 'fixed').exists(): raise ConnectionRefusedError",
+        "if not (settings.BASE_DIR / 'fixed').exists(): raise ConnectionError(time.time())",
     )
     worker = site.start("default", "--reload")
     worker.wait_for_printed("importing\n" * 3)
 
     site.fix()
 
-    assert worker.wait_for_logged("succeeded").count("Traceback") == 1
+    log = worker.wait_for_logged("succeeded")
+    assert re.search(r'File ".*tasks.py", line \d+, in <module>\nConnectionError: ', log)
+    assert log.count("ConnectionError") == 1
+    assert "Traceback" not in log
 
 
 @pytest.mark.parametrize(
@@ -161,6 +164,17 @@ def test_calls_wait_for_a_task_that_has_changed(site: Site, edited: str, explana
     assert "Traceback" not in log
     assert "attempt" not in log
     assert "…" not in log
+
+
+@extended
+def test_missing_task_is_logged_if_no_line_can_say_that_it_waits(site: Site) -> None:
+    site.create(debug=False)
+    site.call("ship.enqueue(1)")
+    site.save("shop/tasks.py", site.read("shop/tasks.py").replace(SHIP, "def post(number): ..."))
+
+    log = site.start("default", "--reload").wait_for_logged("cannot be imported")
+
+    assert "Task failed: shop.tasks.ship" in log
 
 
 @extended
@@ -270,6 +284,7 @@ def test_stopped_database_is_explained_briefly(postgresql: PostgreSQL, site: Sit
 
     log = worker.wait_for_logged("succeeded")
     assert re.search(r'OperationalError.*\n +File ".*tasks.py", line \d+, in save\n', log)
+    assert not re.search(r"attempt \d.*Is the server running", log)
     assert "Traceback" not in log
 
 

@@ -14,11 +14,13 @@ from functools import lru_cache, partial
 from pathlib import Path
 from traceback import walk_tb
 from types import FrameType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from groupqueue.core.display_names import split_label
 from groupqueue.core.exception_chains import get_members, get_traceback, walk
-from groupqueue.handlers import Handler
+
+if TYPE_CHECKING:
+    from groupqueue.handlers import Handler
 
 _GROUPQUEUE = str(Path(__file__).parents[2]) + os.sep
 _STANDARD_LIBRARY = str(Path(contextlib.__file__).parent) + os.sep
@@ -27,7 +29,7 @@ _INSTALLED_PATH = re.compile(r"(?P<directory>.*[/\\](?:site|dist)-packages)[/\\]
 _RECORDED_PACKAGE = re.compile(r"^(\w+)(?:/[^,\n]*)?\.py,", re.MULTILINE)
 
 
-def find_project_frame(error: BaseException, handler: Handler[Any]) -> str:
+def find_project_frame(error: BaseException, handler: Handler[Any] | None = None) -> str:
     """Return the project's innermost frame, as a line of a traceback, or "" if there is none."""
     is_project_file = get_file_test(handler)
     # If a library's decorator wraps the handler's errors, only the cause has the project's frames.
@@ -39,9 +41,9 @@ def find_project_frame(error: BaseException, handler: Handler[Any]) -> str:
     return ""
 
 
-def get_file_test(handler: Handler[Any]) -> Callable[[str], bool]:
-    """Return a function that tells whether a source file belongs to a handler's project."""
-    return partial(_is_project_file, handler_package=_get_package(handler))
+def get_file_test(handler: Handler[Any] | None = None) -> Callable[[str], bool]:
+    """Return a function that tells whether a source file belongs to the project."""
+    return partial(_is_project_file, handler_package=_get_package(handler) if handler else "")
 
 
 def has_project_frame(error: BaseException, handler: Handler[Any]) -> bool:

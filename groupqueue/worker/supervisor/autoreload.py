@@ -26,7 +26,7 @@ from django.utils import autoreload
 
 from groupqueue.common.os_signals import handle_signals
 from groupqueue.common.system import system
-from groupqueue.core.exception_chains import get_source_files
+from groupqueue.core.exception_chains import get_message, get_source_files
 from groupqueue.core.text_formatting import format_traceback
 from groupqueue.core.tracebacks import trim_import_traceback
 from groupqueue.core.transient_errors import is_outage
@@ -90,12 +90,21 @@ def wait_for_repair(error: BaseException, started_at: float) -> None:
     `started_at` is the timestamp at which the run began. Any change since then ends the wait. So
     does the arrival of a missing module. If the error came from a server, the wait is short.
     """
-    is_plain_exit = isinstance(error, SystemExit) and isinstance(error.code, int)
-    # A command prints its own error before it exits with a status.
-    text = "" if is_plain_exit else trim_import_traceback(format_traceback(error))
-    checksum = str(zlib.crc32(text.encode(errors="replace")))
-    is_repeat = os.environ.pop(_SHOWN_ERROR_ENV_VAR, None) == checksum
-    is_transient = is_outage(error, is_migrating=True)
+    from groupqueue.worker.execution import project_frames  # noqa: PLC0415 - only for development
+
+    is_transient = is_outage(
+        error, is_migrating=True, is_project_file=project_frames.get_file_test()
+    )
+    frame = project_frames.find_project_frame(error)
+    if isinstance(error, SystemExit) and isinstance(error.code, int):
+        text = ""  # A command prints its own error before it exits with a status.
+    elif is_transient and frame:
+        text = f"{frame}\n{type(error).__name__}: {get_message(error).rstrip()}\n"
+    else:
+        text = trim_import_traceback(format_traceback(error))
+    # Leave out the message, which may have a time or an id that differs in each run.
+    checksum = str(zlib.crc32(f"{type(error)}{frame}".encode(errors="replace")))
+    is_repeat = os.environ.pop(_SHOWN_ERROR_ENV_VAR, None) == checksum and is_transient
     retry_at = time.monotonic() + (RETRY_SECONDS if is_transient else math.inf)
     missing_module = error.name if isinstance(error, ModuleNotFoundError) else None
     if missing_module and _is_installed(missing_module):  # It has failed for another reason.
