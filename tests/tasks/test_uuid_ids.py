@@ -91,8 +91,14 @@ def test_commands_and_admin(job: Any, admin_client: Client) -> None:
     assert run_cli("skip", dashed[waiting], dashed[waiting], "--yes").code == 0
 
 
-def test_eager_results(settings: Any, define: Define) -> None:
-    backend = {"BACKEND": "groupqueue.tasks.ImmediateBackend", "OPTIONS": {"EAGER": True}}
+@pytest.mark.parametrize(
+    "backend",
+    [
+        {"BACKEND": "groupqueue.tasks.ImmediateBackend", "OPTIONS": {"EAGER": True}},
+        {"BACKEND": "groupqueue.tasks.DummyBackend"},
+    ],
+)
+def test_backends_for_tests(settings: Any, define: Define, backend: dict[str, Any]) -> None:
     settings.TASKS = {"default": backend}
     job = define("@task\ndef job(): ...").job
     result = job.enqueue()
