@@ -15,7 +15,6 @@ CONVERSION_ERRORS = (TypeError, ValueError, RecursionError)
 
 # Classes are matched by package and name, to avoid importing them. The most specific base is used.
 _HINTS = {
-    ("_io", "_IOBase"): "pass its contents as text or base64, or save it and pass the file's name",
     ("builtins", "bytes"): "pass bytes that aren't UTF-8 as base64 text",
     ("builtins", "frozenset"): "pass a list instead of a set",
     ("builtins", "set"): "pass a list instead of a set",
@@ -43,6 +42,7 @@ _DECORATOR_HINT = (
     "to pass a UUID, Decimal, datetime, date, time or timedelta, declare the task with"
     " groupqueue.tasks.task and one of groupqueue's backends"
 )
+_FILE_HINT = "pass its contents as text or base64, or save it and pass the file's name"
 _DEFAULT_HINT = "convert it to a string, number, list or dict"
 
 
@@ -89,6 +89,12 @@ def _get_hint(value: object) -> str:
         return "pass None or a string instead of NaN or infinity"
     if type_name := get_type_name(value):
         return f"it wouldn't arrive equal, so convert it to a plain {type_name}"
+    return _get_hint_for_protocol(value)
+
+
+def _get_hint_for_protocol(value: object) -> str:
     if is_dataclass(value):
         return "pass dataclasses.asdict() of it"
+    if hasattr(value, "read"):  # Files share no base class, and many are iterators too.
+        return _FILE_HINT
     return "pass list() of it" if isinstance(value, Iterator | MappingView) else _DEFAULT_HINT

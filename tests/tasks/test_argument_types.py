@@ -1,5 +1,6 @@
 """Tests that UUIDs, decimals, dates and times reach a task with their types."""
 
+import codecs
 import enum
 import io
 import json
@@ -188,6 +189,7 @@ def test_other_values_are_rejected_with_the_fix(define):
         (SimpleLazyObject(User), TypeError, "User; pass its primary key"),
         (io.BytesIO(b"one\ntwo"), TypeError, "BytesIO; pass its contents"),
         (io.StringIO("one"), TypeError, "StringIO; pass its contents"),
+        (codecs.getreader("utf-8")(io.BytesIO()), TypeError, "StreamReader; pass its contents"),
         (User.objects.all(), TypeError, "QuerySet; pass a list"),
         ({"a": enum.Enum("Plain", ["A"]).A}, TypeError, r"Plain; pass its \.value"),
         (Path("a"), TypeError, r"Path; pass str\(\)"),
