@@ -21,6 +21,7 @@ from groupqueue.database.connection_patches import (
     restore_automatic_close,
 )
 
+_POSTGRESQL_IDLE = 0
 _POSTGRESQL_IN_ERROR = 3
 
 
@@ -180,9 +181,12 @@ def _manual_savepoint(
 
 def _release_manually(connection: BaseDatabaseWrapper, savepoint_id: Any) -> bool:
     """Release a savepoint, or return False if its transaction has ended."""
+    is_postgresql = connection.vendor == "postgresql"
+    if is_postgresql and connection.connection.info.transaction_status == _POSTGRESQL_IDLE:
+        return False  # Trying would begin a transaction, which the caller doesn't know of.
     with _manual_statements(connection):
         # On PostgreSQL, the error would abort a new transaction that has the call's later writes.
-        guard_id = connection.savepoint() if connection.vendor == "postgresql" else None
+        guard_id = connection.savepoint() if is_postgresql else None
         try:
             connection.savepoint_commit(savepoint_id)  # This releases the guard too.
         except Error:

@@ -97,6 +97,19 @@ def test_call_may_commit_and_write_again() -> None:
     assert read() == [1, 2]
 
 
+@ALL
+@pytest.mark.usefixtures("manual")
+def test_no_transaction_is_open_after_a_call_that_ends_with_a_commit() -> None:
+    with Savepoints() as savepoints:
+        insert(1)
+        transaction.commit()
+        savepoints.release()
+
+    transaction.set_autocommit(True)  # PostgreSQL's drivers refuse this in a transaction.
+
+    assert read() == [1]
+
+
 @pytest.mark.parametrize("manual", MYSQL, indirect=True)
 @pytest.mark.usefixtures("manual")
 def test_deadlock_on_mysql_is_raised_to_the_caller() -> None:
