@@ -95,12 +95,12 @@ def write(using: str, queue: str, envelopes: Sequence[Envelope]) -> None:
 def retry_write(using: str, queue: str, envelopes: Sequence[Envelope], error: Error) -> None:
     """Repeat a failed write if a new connection could help, or else raise its error."""
     if classify(error) is ErrorKind.MISSING_SCHEMA:
-        advice = (
-            f"Database {using!r} has no outbox yet. Run `manage.py migrate`. If a migration"
-            f" publishes or enqueues, add {LAST_MIGRATION} to its dependencies."
-        )
-        if refusal := routers.describe_refusal(using):
-            advice = "There is no outbox, because {}. {}".format(*refusal)
+        advice = routers.get_migration_advice(using)
+        if not routers.describe_refusal(using):
+            advice = (
+                f"Database {using!r} has no outbox yet. {advice} If a migration publishes or"
+                f" enqueues, add {LAST_MIGRATION} to its dependencies."
+            )
         error.args = (f"{error}\n{advice}",)
     was_closed = discard_if_broken(using, error)
     if not was_closed:
