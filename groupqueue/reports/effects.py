@@ -408,8 +408,8 @@ def glance_at_start(group: GroupView) -> Effect:
     return Effect(kind="start", next_id=group.head_id)
 
 
-def has_expired(message: StoredMessage) -> bool:
-    """Return whether a message would be dropped instead of running."""
+def has_expired(message: StoredMessage | GroupView) -> bool:
+    """Return whether a message, or a group's head, would be dropped instead of running."""
     return get_expiry_ms(message) <= time.time() * 1000
 
 

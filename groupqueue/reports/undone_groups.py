@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
+from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from groupqueue import conf
@@ -16,22 +17,59 @@ from groupqueue.core.inspection.snapshot import GroupView, read_groups
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.queues import Queue
-from groupqueue.reports.effects import describe_unchecked
+from groupqueue.reports.effects import describe_unchecked, has_expired
+
+MAX_HEADS = 100
 
 
 class UndoneGroups(NamedTuple):
-    """Groups that are known to have a dead letter."""
+    """Groups that are known to have a dead letter, or a failed step that has expired."""
 
     names: Collection[str] = ()
     is_complete: bool = True
     """False if older dead letters weren't searched."""
+    expired: Collection[str] = ()
+    unread: Collection[str] = ()
+    """The halted groups whose failed step may have expired too."""
 
     def among(self, groups: Iterable[str]) -> UndoneGroups:
         """Return those that an action affects."""
-        return self._replace(names=set(self.names).intersection(groups))
+        affected = set(groups)
+        return self._replace(
+            names=affected.intersection(self.names),
+            expired=affected.intersection(self.expired),
+            unread=affected.intersection(self.unread),
+        )
+
+    def with_expired(self, halted: Iterable[GroupView]) -> UndoneGroups:
+        """Add the halted groups whose failed step would be dropped instead of running again."""
+        return self._replace(expired={view.group for view in halted if has_expired(view)})
+
+    def read_expired(self, queue: Queue, halted: Collection[str]) -> UndoneGroups:
+        """Like `with_expired`, for a limited number of groups that are only known by name."""
+        names = sorted(halted)
+        try:
+            views = _read_views(queue, names[:MAX_HEADS])
+        except GroupQueueError:  # The page must still open without one of the shards.
+            return self._replace(unread=halted)
+        return self.with_expired(views)._replace(unread=names[MAX_HEADS:])
 
     def warn(self) -> str:
         """Say in how many groups an earlier step stays undone."""
+        return f"{self._describe_expired()} {self._describe_dead_letters()}".strip()
+
+    def _describe_expired(self) -> str:
+        if self.expired:
+            text = _(
+                "Failed steps that have expired, such as the one in group %s, will be dropped."
+                " Later steps will run without them."
+            )
+            return text % printable(min(self.expired))
+        if self.unread:
+            return _("If a failed step has expired, later steps will run without it.")
+        return ""
+
+    def _describe_dead_letters(self) -> str:
         if not self.names:
             return "" if self.is_complete else describe_unchecked()
         text = ngettext(

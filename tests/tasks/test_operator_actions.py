@@ -22,7 +22,7 @@ from django.urls import reverse
 from groupqueue import BulkJob, DeadLetterFilter, conf, get_queue, publish
 from groupqueue.core import calls
 from groupqueue.core.inspection import recent_dead_letters, redrive_preview
-from groupqueue.reports import effects
+from groupqueue.reports import effects, undone_groups
 from groupqueue.testing import run_until_empty
 from groupqueue.transport import flows
 from support.servers import wait_for_next_ms
@@ -445,6 +445,22 @@ def test_purged_steps_are_shown_as_cancelled(open_shop: Any, source: str) -> Non
     assert ("The last step" in html, "ship(17)" in html) == (False, True)
 
 
+def test_purge_works_while_redis_is_full(open_shop: Any, default_client: redis.Redis) -> None:
+    shop = open_shop()
+    shop.order()
+    shop.work("charge")
+
+    default_client.config_set("maxmemory", 1)
+    try:
+        result = run_cli("purge", "order-17", "--yes")
+    finally:
+        default_client.config_set("maxmemory", 0)
+
+    assert "Deleted 3 messages" in result.stdout
+    shop.lose_data()
+    assert shop.work() == []
+
+
 def test_task_that_was_purged_without_a_record_is_shown_as_removed(open_shop: Any) -> None:
     shop = open_shop()
     _charge, _pack, ship = shop.order()
@@ -614,6 +630,28 @@ def test_failed_step_that_has_expired_comes_with_a_warning(
     if action == "retry":
         assert "Nothing was changed" in shop.submit(outdated)
     assert shop.work() == []
+
+
+def test_resuming_all_groups_warns_about_a_failed_step_that_has_expired(
+    open_shop: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop = open_shop()
+    shop.jobs.charge.enqueue(17)
+    shop.jobs.charge.using(expires_in=3600).enqueue(18)
+    shop.work("charge")
+
+    def read_dialogs() -> list[str]:
+        return [
+            shop.form("resume-many", "errors", start="0").text,
+            shop.form("resume-many", "topic", topic="tests.jobs.charge").text,
+            answer(monkeypatch, "n\n", "resume", "--all"),
+        ]
+
+    assert ["expired" in text for text in read_dialogs()] == [False] * 3
+    monkeypatch.setattr(effects, "time", SimpleNamespace(time=lambda: time.time() + 7200))
+    assert ["group order-18, will be dropped" in text for text in read_dialogs()] == [True] * 3
+    monkeypatch.setattr(undone_groups, "MAX_HEADS", 1)
+    assert "If a failed step has expired" in read_dialogs()[0]
 
 
 def test_run_again_is_logged_once(open_shop: Any) -> None:

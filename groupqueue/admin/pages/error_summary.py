@@ -87,6 +87,8 @@ def get_blocks(context: PageContext) -> list[Block]:
     ]
     summary = read_summary(DeadLetterFilter(topic=selection.topic, error=selection.error), context)
     undone = UndoneGroups(summary.groups, summary.is_complete)
+    if context.permissions.act_in_bulk:
+        undone = undone.read_expired(context.queue, page.all_halted_groups)
     if params:
         warning = undone.among(page.all_halted_groups).warn()
         buttons = list(

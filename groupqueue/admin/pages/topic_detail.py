@@ -87,8 +87,9 @@ def get_blocks(context: PageContext) -> list[Block]:
     has_activity = any(statistics.strip() for statistics in details.minutes.values())
     if has_activity:
         blocks += (_periods_table(details), topic_graph(context, details))
-    can_resume = details.errors.halted and context.permissions.act_in_bulk
-    undone = read_undone_groups(queue) if can_resume else UndoneGroups()
+    undone = UndoneGroups()
+    if details.errors.halted and context.permissions.act_in_bulk:
+        undone = read_undone_groups(queue).read_expired(queue, details.errors.all_halted_groups)
     errors = errors_table(details.errors, HaltFilter(topic=name), undone, context)
     if details.errors.total > len(errors.rows) or not details.errors.overview.is_complete:
         link = Cell(_("More errors"), link=context.url("errors", topic=name))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime
 import json
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal, NamedTuple
 
 from groupqueue.core import calls
@@ -123,6 +123,7 @@ class GroupView:
     paused_topic: str = ""
     interruptions: int = 0
     is_quarantined: bool = False
+    _head_expires_ms: int = field(default=0, repr=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -428,7 +429,7 @@ def decode_group(row: list[Any], now_ms: int) -> GroupView:
         b" "
     )
     # Corrupt messages also get an id, so that an operator can skip them.
-    message_id, published_ms, _, _ = split_element(fields["head"])
+    message_id, published_ms, expires_ms, _ = split_element(fields["head"])
     # A group placed at the front of the ready set has a score of 0.
     since_ms = due_ms or published_ms or now_ms
     state: GroupState = "parked"
@@ -481,6 +482,7 @@ def decode_group(row: list[Any], now_ms: int) -> GroupView:
         paused_topic=paused_topic,
         interruptions=fields.get("interruptions", 0),
         is_quarantined=bool(fields.get("is_quarantined")),
+        _head_expires_ms=expires_ms,
     )
 
 

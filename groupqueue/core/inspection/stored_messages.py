@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from groupqueue.common.compat import accept_old_names
 from groupqueue.core.codec import Codec, Content
 from groupqueue.core.display_names import get_name
-from groupqueue.core.inspection.snapshot import decode_text
+from groupqueue.core.inspection.snapshot import GroupView, decode_text
 from groupqueue.core.messages import from_epoch_ms, split_element
 
 CANCELLED_EXPIRY = 2  # See lua/common/_constants.lua.
@@ -108,12 +108,13 @@ def decode_message(element: bytes, codec: Codec) -> StoredMessage:
     """Decode an element of a group's list. A corrupt message gets an empty topic."""
     message_id, published_ms, expires_ms, body = split_element(element)
     message = decode_body(message_id, published_ms, body, codec)
-    return replace(message, _expires_ms=expires_ms) if expires_ms > CANCELLED_EXPIRY else message
+    return replace(message, _expires_ms=expires_ms) if expires_ms else message
 
 
-def get_expiry_ms(message: StoredMessage) -> float:
-    """Return when a message expires, in epoch milliseconds, or infinity if it doesn't."""
-    return message._expires_ms or math.inf
+def get_expiry_ms(message: StoredMessage | GroupView) -> float:
+    """Return when a message or a group's head expires, in epoch milliseconds, or infinity."""
+    expires_ms = message._head_expires_ms if isinstance(message, GroupView) else message._expires_ms
+    return expires_ms if expires_ms > CANCELLED_EXPIRY else math.inf
 
 
 def decode_body(message_id: str, published_ms: int, body: bytes, codec: Codec) -> StoredMessage:

@@ -274,7 +274,7 @@ def _resume_prompt(queue: Queue, options: Options) -> str:
     rate = f" at {options['per_second']:g} per second" if options["per_second"] else ""
     return join_lines(
         "Each group retries its failed message, and then runs the later ones.",
-        read_undone_groups(queue).among(view.group for view in halted).warn(),
+        read_undone_groups(queue).with_expired(halted).among(view.group for view in halted).warn(),
         f"Resume {count} ({bulk.describe_filter(selection)}){rate}?",
     )
 
