@@ -214,6 +214,8 @@ class Director:
             for group in filter(None, shard.primary.read("HKEYS", f"{shard.prefix}:paused")):
                 queue.resume(group.decode())
             if shard.primary.read("XLEN", f"{shard.prefix}:dead"):
+                letters = queue.dead_letters().letters
+                self._world.history.dead_letter_reasons |= {letter.reason for letter in letters}
                 queue.redrive()
 
     def _find_leftovers(self) -> list[str]:

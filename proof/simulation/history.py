@@ -162,6 +162,8 @@ class History:
     """INBOX_RETENTION."""
     repaired_at: float = NEVER
     """When the operator began to resume all groups and to redrive all dead letters."""
+    dead_letter_reasons: set[str] = field(default_factory=set)
+    """The reasons of the dead letters that the operator has found."""
     leftovers: list[str] = field(default_factory=list)
     """What remained in the database or in Redis, although the queue had time to drain."""
     errors: list[str] = field(default_factory=list)

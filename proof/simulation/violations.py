@@ -10,7 +10,7 @@ from proof.simulation.history import NEVER, Action, Control, History, Message, R
 
 Kind = Literal[
     "lost", "twice", "uncommitted", "declined", "overtaken", "superseded", "repeated", "revived",
-    "early", "unpaused", "unsaved", "control lost", "late", "stuck", "error",
+    "early", "unpaused", "unsaved", "control lost", "late", "damaged", "stuck", "error",
 ]  # fmt: skip
 
 REMOVALS = ("cancel", "unschedule", "purge", "drop", "skip")
@@ -48,6 +48,8 @@ def find_violations(history: History) -> Iterator[Violation]:
     for control in history.controls:
         yield from _check_claims(history, control)
         yield from _check_final_state(history, control)
+    if "" in history.dead_letter_reasons:
+        yield Violation("damaged", "a dead letter has lost its reason")
     if history.leftovers:
         yield Violation("stuck", f"the queue still has {', '.join(history.leftovers)}")
     for error in history.errors:

@@ -20,6 +20,7 @@ from proof.simulation.trace import format_value
 from proof.simulation.world import Call, World
 
 INTERRUPT_CHECK_SECONDS = 0.5
+LUA_ERROR = "ERR user_script:"
 # These scripts never send a wake-up signal, so the listeners needn't look for one.
 SILENT_SCRIPTS = {
     "changes", "check_kept", "heartbeat", "layout", "mark", "read_controls", "record_task", "relay",
@@ -82,10 +83,13 @@ def _execute(_node: Node, command: tuple[Any, ...], _confirmation: object = None
             world.scheduler.notify(shard.listeners)
         return reply
 
-    error = partial(redis.ConnectionError, "simulated")
-    reply = world.perform(Call(script, messages, error, can_be_late=True), run)
+    disconnect = partial(redis.ConnectionError, "simulated")
+    reply = world.perform(Call(script, messages, disconnect, can_be_late=True), run)
     if isinstance(reply, hiredis.ReplyError):
-        raise redis.ResponseError(str(reply))
+        error = redis.ResponseError(str(reply))
+        if str(reply).startswith(LUA_ERROR):  # The caller may take it for a rejection.
+            world.record_error(error)
+        raise error
     return reply
 
 

@@ -51,6 +51,7 @@ INVALID = {
     "pause is gone": ("control lost", history(pause(2, is_final=True))),
     "pause is back late": ("late", history(pause(2, is_final=True, settled_at=16))),
     "restored late": ("late", history(message("m0", 1, 17, sends=[Send(15, 16, is_restore=True)]))),
+    "no reason": ("damaged", history(dead_letter_reasons={"skipped", ""})),
     "row left": ("stuck", history(leftovers=["the row of m0"])),
     "bug": ("error", history(errors=["KeyError"])),
 }
