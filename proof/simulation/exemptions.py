@@ -136,8 +136,9 @@ def _has_given_up_place(history: History, violation: Violation) -> bool:
     match violation:
         case Violation("overtaken", run=Run() as overtaking):
             return any(
-                action.kind == "skip" and overtaking.claimed_at < _find_redrive(history, action)
-                for _message, _run, action in _list_returns(history, violation)
+                action.kind == "skip"
+                and overtaking.claimed_at < _find_redrive(history, message, action)
+                for message, _run, action in _list_returns(history, violation)
             )
     return False
 
@@ -342,21 +343,22 @@ def _is_in_snapshot(history: History, message: Message, run: Run) -> bool:
     )
 
 
-def _find_redrive(history: History, skip: Action) -> float:
-    """Return when a skipped message was back at the front of its group, for good.
+def _find_redrive(history: History, message: Message, skip: Action) -> float:
+    """Return when a skipped message was back at the front of its group, for good."""
 
-    A redrive misses a dead letter that Redis has lost, and an older state can undo it.
-    """
+    def is_defeated_by(loss: Loss, redrive: Action) -> bool:
+        # A redrive misses a dead letter that hasn't been restored, and an older state undoes it.
+        is_lost = skip.began_at < loss.ended_at and loss.at < redrive.returned_at
+        restores = (send.at for send in message.sends if send.is_restore)
+        is_restored = any(loss.ended_at < at < redrive.began_at for at in restores)
+        is_undone = _may_lack(loss, redrive.began_at, redrive.returned_at)
+        return (is_lost and not is_restored) or is_undone
+
     ends = [
         redrive.returned_at
         for redrive in history.actions
-        if redrive.kind == "redrive"
-        and skip.returned_at < redrive.began_at
-        and not any(
-            (skip.began_at < loss.ended_at and loss.at < redrive.returned_at)
-            or _may_lack(loss, redrive.began_at, redrive.returned_at)
-            for loss in history.losses
-        )
+        if redrive.kind == "redrive" and skip.returned_at < redrive.began_at
+        if not any(is_defeated_by(loss, redrive) for loss in history.losses)
     ]
     return min(ends, default=NEVER)
 

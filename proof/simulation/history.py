@@ -22,7 +22,7 @@ class Run:
 
 
 class Send(NamedTuple):
-    """A call that has passed a message's row to Redis."""
+    """A successful call that has passed a message's row to Redis."""
 
     read_at: float
     """When the sender had last seen the row."""

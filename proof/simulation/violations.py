@@ -132,6 +132,8 @@ def _check_removals(history: History, message: Message) -> Iterator[Violation]:
         is_removed = action.kind in REMOVALS and action.returned_at < NEVER
         if not is_removed or message.name not in action.targets:
             continue
+        if action.kind == "purge" and _may_be_dead(history, message, action.returned_at):
+            continue  # A dead letter is no longer one of its group's messages.
         until = _find_next_redrive(history, action) if action.kind == "skip" else NEVER
         for run in message.runs:
             # The other actions don't claim to stop a message that has been claimed.
@@ -139,6 +141,11 @@ def _check_removals(history: History, message: Message) -> Iterator[Violation]:
             if must_not_commit or action.returned_at < run.claimed_at < until:
                 text = f"{message.name} ran, although {action.kind} had succeeded"
                 yield Violation("revived", text, message, run, action)
+
+
+def _may_be_dead(history: History, message: Message, at: float) -> bool:
+    removals = list_removals(history, message)
+    return any(action.kind == "skip" and action.began_at < at for action in removals)
 
 
 def _find_next_redrive(history: History, skip: Action) -> float:

@@ -72,7 +72,8 @@ def _execute(_node: Node, command: tuple[Any, ...], _confirmation: object = None
             world.note(f"{script}{place} {format_value(arguments)} -> {format_value(reply)}")
         if actor.on_redis_call:
             actor.on_redis_call()
-        observers.record_sends(world, script, arguments, read_at)
+        if isinstance(reply, list) and reply[:1] == [b"ok"]:
+            observers.record_sends(world, script, arguments, read_at)
         if script == "fetch":
             observers.record_fetch(world, actor.process, arguments, reply)
         elif script == "supersede":

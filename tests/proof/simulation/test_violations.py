@@ -65,6 +65,9 @@ VALID = {
     "redelivered": history(message("m0", 1, 2, 3, task="plain", deleted_at=4)),
     "cancelled": history(message("m0", 1), action("cancel", 2)),
     "claimed before a purge": history(message("m0", 1, Run(2, 2, 6)), action("purge", 3)),
+    "dead during a purge": history(
+        message("m0", 1, 9), action("skip", 2), action("purge", 4), action("redrive", 6)
+    ),
     "redriven": history(message("m0", 1, 7), action("skip", 3), action("redrive", 5)),
     "pause isn't saved yet": history(message("m0", 1, 2.5), pause(2)),
     "lost before it was saved": history(pause(2, is_final=True, saved_at=NEVER), Loss(3)),
