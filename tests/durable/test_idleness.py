@@ -12,6 +12,7 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from groupqueue import get_queue, publish
+from groupqueue.exceptions import ServerUnavailable
 from groupqueue.outbox import relay
 from groupqueue.outbox.durable import checkpoints, idleness, state
 from groupqueue.outbox.durable.rows import KeptRows
@@ -215,3 +216,29 @@ def test_finishing_an_outdated_pass_does_not_count_as_a_full_poll(
         poller.poll(seconds=4)
 
     assert (payloads(), get_queue().explain("group").group.state) == ([0], "paused")
+
+
+@pytest.mark.parametrize("script", ["read_controls", "check_kept"])
+def test_poll_in_which_a_shard_failed_does_not_count_as_a_full_poll(
+    poller, snapshots, script
+) -> None:
+    replica = snapshots.save()
+    get_queue().pause("paused")
+    publish("t", 0, group="group")
+    poller.become_idle()
+    snapshots.restore(replica)
+    transport = get_transport()
+    perform = transport.perform
+
+    def fail_script(call):
+        if call.script == script:
+            raise ServerUnavailable("the reply was lost")
+        return perform(call)
+
+    with mock.patch.object(transport, "perform", fail_script):
+        for _ in range(6):  # Enough for the relay's other work to end.
+            poller.poll()
+    poller.poll()
+
+    assert (payloads(), get_queue().explain("paused").group.state) == ([0], "paused")
+    poller.become_idle()

@@ -68,7 +68,7 @@ class Checker:
         self._shards = rows.config.shards
         self._checkpoint = Checkpoint(number=0, tokens={})
         """The checkpoint as this relay last read or saved it."""
-        self._errors = ShardErrors()
+        self.errors = ShardErrors()
         """The shards that have failed in this pass. The rest of the pass skips them."""
         self._failures = Failures(rows.config.name, rows.using, "check message", rows.check_access)
         self._inherited: provenances.Inherited | None = None
@@ -86,7 +86,7 @@ class Checker:
         two restores of one group would make it look incomplete to each other.
         """
         rows = self._rows
-        self._errors = ShardErrors()
+        self.errors = ShardErrors()
         # Read the checkpoint before the provenance. Adopting inherited rows changes both, so a pass
         # that has read the old provenance also has the old checkpoint, and fails to save it.
         checkpoint = checkpoints.read(rows)
@@ -107,7 +107,7 @@ class Checker:
             self._record_heartbeat(stored.get(state.RELAYED_AT, 0))
             yield from self._restore_broken_groups()
             yield from self._check_rows()
-        self._errors.raise_first()
+        self.errors.raise_first()
 
     def _warn_of_dump(self) -> None:
         if self._has_warned_of_dump:
@@ -123,7 +123,7 @@ class Checker:
         )
 
     def _refresh_provenance(self, provenance: state.Provenance | None) -> None:
-        if self._errors:  # The provenance may only name a Redis whose shards all have their tokens.
+        if self.errors:  # The provenance may only name a Redis whose shards all have their tokens.
             return
         if time.monotonic() >= self._refresh_provenance_at:
             self._refresh_provenance_at = time.monotonic() + REFRESH_SECONDS
@@ -141,9 +141,9 @@ class Checker:
             shard = self._shards.layout.shard_of(group)
             by_shard.setdefault(shard, []).append(group)
         for shard, groups in by_shard.items():
-            if shard in self._errors:
+            if shard in self.errors:
                 continue
-            with self._errors.catch(shard):
+            with self.errors.catch(shard):
                 skipped = yield from self._restorer.restore(groups)
                 self._restorer.broken_groups.difference_update(groups)
                 self._restorer.repaired_groups.update(set(groups) - skipped)
@@ -154,7 +154,7 @@ class Checker:
         """If any shard lacks its token, give it a new one and start a new check of all rows."""
         new_tokens: dict[int, str] = {}
         for shard in range(self._shards.layout.in_use):
-            with self._errors.catch(shard):
+            with self.errors.catch(shard):
                 is_intact = yield from self._has_token(shard, self._checkpoint.get_token(shard))
                 if is_intact:
                     continue
@@ -282,9 +282,9 @@ class Checker:
 
         new_tokens: dict[int, str] = {}
         for shard, ids in ids_by_shard.items():
-            if shard in self._errors:
+            if shard in self.errors:
                 continue
-            with self._errors.catch(shard):
+            with self.errors.catch(shard):
                 check = yield from self._check_and_restore(shard, ids)
                 new_tokens[shard] = check.token
                 checked_ids |= ids.difference(check.lost)

@@ -103,9 +103,12 @@ class Mirror:
         self._watch = provenances.Watch(rows)
         self._next_scan_at: dict[int, float] = {}
         """By shard, the monotonic time before which not to look for changes again."""
+        self.errors = ShardErrors()
+        """The shards that have failed in the last pass."""
 
     def run_pass(self) -> Flow[None]:
         """Restore the controls that shards have lost, and mirror those that have changed."""
+        self.errors = ShardErrors()
         shard_count = self._shards.layout.in_use
         # Read one token too many. If it exists, the queue had more shards when it was mirrored.
         token_names = [_get_token_name(shard) for shard in range(shard_count + 1)]
@@ -120,11 +123,10 @@ class Mirror:
             return
         if _get_token_name(shard_count) in stored:
             yield from self._forget_retired_shards(shard_count)
-        errors = ShardErrors()
         for shard in range(shard_count):
-            with errors.catch(shard):
+            with self.errors.catch(shard):
                 yield from self._shards.at(shard, partial(self._synchronize, stored))
-        errors.raise_first()
+        self.errors.raise_first()
 
     def _forget_retired_shards(self, shard_count: int) -> Flow[None]:
         """Delete the tokens and queue-wide controls of the shards that resharding has removed."""
