@@ -24,6 +24,7 @@ _FRAMEWORK_PATH = re.compile(r"/django[/_]tasks/base\.py$")
 _RUNTIME_PATH = re.compile(r"/(?:asgiref|asyncio|concurrent/futures)/\w+\.py$|/contextlib\.py$")
 _IMPORT_PATH = re.compile(r"^<frozen importlib|/importlib/__init__\.py$")
 _EXECUTOR_PATH = "/groupqueue/worker/execution/executor.py"
+_DECORATORS_PATH = "/groupqueue/tasks/decorators.py"
 
 
 def trim_traceback(traceback: str, name: str) -> str:
@@ -57,6 +58,13 @@ def _trim_import_stack(stack: str) -> str:
     frames = list(dropwhile(lambda frame: not _is_import_frame(frame), _FRAME.finditer(stack)))
     if not frames:
         return stack
+    # If @task has refused a declaration on purpose, its frames add nothing to its message.
+    declaration = list(dropwhile(lambda frame: _DECORATORS_PATH not in _get_path(frame), frames))
+    is_refusal = declaration and "\n    raise " in declaration[-1].group()
+    if is_refusal and not any(map(_is_import_frame, declaration)):
+        del frames[-len(declaration) :]
+        if _RUNTIME_PATH.search(_get_path(frames[-1])):
+            del frames[-1]
     return "".join(frame.group() for frame in frames if not _is_import_frame(frame))
 
 

@@ -156,7 +156,8 @@ def validate_options(where: str, options: Mapping[str, Any]) -> None:
         if retention is not None:
             TASK_KEYS["RESULT_RETENTION"].check("result_retention", retention)
     except (ConfigurationError, InvalidMessage) as error:
-        raise InvalidTask(f"{where}: {error}") from None
+        reason = str(error).removeprefix(f"{where}: ")
+        raise InvalidTask(f"{where}: {reason}") from None
     except HandlerError as error:
         raise InvalidTask(str(error)) from None
 

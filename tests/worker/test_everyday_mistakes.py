@@ -69,6 +69,7 @@ def add_model(site: Site) -> None:
         ("shop/tasks.py", "def broken(:", "SyntaxError"),
         pytest.param("shop/tasks.py", "import reqests", "ModuleNotFoundError", marks=extended),
         pytest.param("shop/tasks.py", "task(max_retries=3)(check)", "Error: ", marks=extended),
+        pytest.param("shop/tasks.py", "raise SystemExit(3)", "SystemExit: 3", marks=extended),
         pytest.param("shop/handlers.py", "from shop.tasks import a", "ImportError", marks=extended),
         pytest.param("mysite/settings.py", "DEBUG = true", "NameError", marks=extended),
     ],
@@ -87,6 +88,7 @@ def test_broken_module_is_shown_once(site: Site, name: str, mistake: str, error:
     assert log.count(error) == log.count("Traceback") == 1
     assert re.search(rf'Traceback.*\n  File ".*{name}"', log)
     assert "importlib" not in log
+    assert "decorators.py" not in log
     assert "W014" not in log
 
 

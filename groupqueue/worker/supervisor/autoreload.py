@@ -96,12 +96,13 @@ def wait_for_repair(error: BaseException, started_at: float) -> None:
         error, is_migrating=True, is_project_file=project_frames.get_file_test()
     )
     frame = project_frames.find_project_frame(error)
-    if isinstance(error, SystemExit) and isinstance(error.code, int):
+    traceback = format_traceback(error)
+    text = trim_import_traceback(traceback)
+    is_from_import = text != traceback
+    if isinstance(error, SystemExit) and isinstance(error.code, int) and not is_from_import:
         text = ""  # A command prints its own error before it exits with a status.
     elif is_transient and frame:
         text = f"{frame}\n{type(error).__name__}: {get_message(error).rstrip()}\n"
-    else:
-        text = trim_import_traceback(format_traceback(error))
     # Leave out the message, which may have a time or an id that differs in each run.
     checksum = str(zlib.crc32(f"{type(error)}{frame}".encode(errors="replace")))
     is_repeat = os.environ.pop(_SHOWN_ERROR_ENV_VAR, None) == checksum and is_transient
