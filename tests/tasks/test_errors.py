@@ -123,3 +123,10 @@ def test_annotations_may_be_imported_for_type_checking_only(
     assert "different arguments" in handlers.get_handler("django.tasks").check_arguments(
         {"task": "tests.jobs.job", "args": [1, 2], "kwargs": {}}
     )
+
+
+def test_invalid_option_names_its_task_once(define: Define) -> None:
+    with pytest.raises(InvalidTask, match="backoff") as raised:
+        define('@task(backoff="1h")\ndef job(): ...')
+
+    assert str(raised.value).count("tests.jobs.job") == 1
