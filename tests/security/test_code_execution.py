@@ -45,7 +45,7 @@ ALLOWED_DYNAMIC_IMPORTS = {
     "registry/middleware.py": "import_string",
     "transport/django_test_hooks.py": "import_module",
     "conf/schema.py": "import_string",
-    "tasks/loading.py": "import_string",
+    "tasks/loading.py": "import_module",
     "tasks/pickling.py": "import_string",  # Only while unpickling, which trusts its input anyway.
     "transport/connections.py": "import_string",
     "worker/debugging.py": "import_module",  # Always readline.
