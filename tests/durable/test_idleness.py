@@ -218,13 +218,14 @@ def test_finishing_an_outdated_pass_does_not_count_as_a_full_poll(
     assert (payloads(), get_queue().explain("group").group.state) == ([0], "paused")
 
 
-@pytest.mark.parametrize("script", ["read_controls", "check_kept"])
+@pytest.mark.parametrize(("script", "published"), [("read_controls", []), ("check_kept", [0])])
 def test_poll_in_which_a_shard_failed_does_not_count_as_a_full_poll(
-    poller, snapshots, script
+    poller, snapshots, default_client, script, published
 ) -> None:
     replica = snapshots.save()
     get_queue().pause("paused")
-    publish("t", 0, group="group")
+    for payload in published:
+        publish("t", payload, group="group")
     poller.become_idle()
     snapshots.restore(replica)
     transport = get_transport()
@@ -236,9 +237,10 @@ def test_poll_in_which_a_shard_failed_does_not_count_as_a_full_poll(
         return perform(call)
 
     with mock.patch.object(transport, "perform", fail_script):
-        for _ in range(6):  # Enough for the relay's other work to end.
+        for _ in range(3):
             poller.poll()
     poller.poll()
 
-    assert (payloads(), get_queue().explain("paused").group.state) == ([0], "paused")
+    assert payloads() == published
+    assert default_client.hexists(f"{get_queue().prefix}:paused", "paused")
     poller.become_idle()

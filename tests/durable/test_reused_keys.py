@@ -13,11 +13,13 @@ from django.db import connection
 
 from benchmarks.workloads.servers import running_database
 from groupqueue import get_queue, publish
+from groupqueue.exceptions import ServerUnavailable
 from groupqueue.outbox import queries
 from groupqueue.outbox.durable.restoring import Restorer
 from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.models import KeptMessage
 from groupqueue.testing import run_until_empty
+from groupqueue.transport.redis import RedisTransport
 from support.databases import PostgreSQL, find_program
 from tests.durable.conftest import ALL_DATABASES, Snapshots, new_relay, payloads, record, relay
 from tests.durable.sql_helpers import run
@@ -90,6 +92,34 @@ def test_key_of_a_row_that_a_crash_undoes_does_not_count_as_checked(
             table.poll(leader_only=False)
 
     assert_next_message_survives_a_failover(snapshots)
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not find_program("initdb"), reason="requires the PostgreSQL server")
+@requires_linux("finding PostgreSQL's processes in /proc")
+def test_rows_that_a_crash_makes_pending_again_are_not_overtaken(
+    server: PostgreSQL, default_client: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    relay()
+    with mock.patch.object(RedisTransport, "perform", side_effect=ServerUnavailable("down")):
+        for number, group in enumerate(["group", "group", "other", "group"]):
+            publish("t", number, group=group)
+    monkeypatch.setattr(queries, "MAX_BATCH_ROWS", 2)
+    keep = KeptRows.keep
+
+    def keep_and_crash(rows: KeptRows, accepted: Any) -> set[str]:
+        monkeypatch.setattr(KeptRows, "keep", keep)
+        kept_ids = keep(rows, accepted)
+        server.crash()
+        server.start()
+        default_client.flushall()
+        return kept_ids
+
+    monkeypatch.setattr(KeptRows, "keep", keep_and_crash)
+    new_relay().poll(leader_only=False)
+    relay()
+
+    assert payloads() == [0, 1, 3]
 
 
 @ALL_DATABASES

@@ -13,6 +13,8 @@ from __future__ import annotations
 import time
 from typing import NamedTuple
 
+from django.db import connections
+
 from groupqueue import conf
 from groupqueue.outbox import pending_rows, queries
 from groupqueue.outbox.durable.rows import KeptRows
@@ -64,6 +66,8 @@ class BacklogSender(Sender):
         self._waits = SharedWaits()
         """Lets all calls of this sender wait for missing replicas only once."""
         self._has_started = False
+        self._listing_session: object = None
+        """The driver's connection that the worklist's rows were listed on."""
 
     @property
     def has_blocked_groups(self) -> bool:
@@ -100,6 +104,7 @@ class BacklogSender(Sender):
     def _send_page(self) -> None:
         if not self._worklist.rows:
             listed = self._list()
+            self._listing_session = connections[self._using].connection
             has_more_groups = self._progress.cursor is not None
             self._worklist.fill(listed.rows, is_last=listed.is_complete and not has_more_groups)
         page = self._worklist.take_page()
@@ -119,9 +124,29 @@ class BacklogSender(Sender):
         for attempt in attempts:
             with attempt.catch(describe_group):
                 rows = [row for row in page if row.group_key in attempt.keys]
+                with attempt.limit():
+                    rows = self._omit_overtaking(rows)
+                if not rows:
+                    continue
                 # `_send` reads the rows again, so the age of the listing doesn't matter.
                 self._send(Listing(rows), listed_at=time.monotonic(), limit_sql=attempt.limit)
         self._end_page()
+
+    def _omit_overtaking(self, rows: list[RowInfo]) -> list[RowInfo]:
+        """After a reconnection, block the groups that have earlier rows than the listing shows.
+
+        A crash of the database can undo the keeping of rows. They are then pending again, and no
+        tail makes the shard verify that it still has them.
+        """
+        has_reconnected = connections[self._using].connection is not self._listing_session
+        if not (has_reconnected and self._disposal.needs_tails):
+            return rows
+        listed_keys = {row.key for row in (*rows, *self._worklist.rows)}
+        last_keys = {row.group_key: row.key for row in sorted(rows, key=lambda row: row.key)}
+        for row in self._query(set(last_keys), MAX_LISTED_ROWS).rows:
+            if row.key < last_keys[row.group_key] and row.key not in listed_keys:
+                self._worklist.blocked_keys.add(row.group_key)
+        return self._omit_blocked(rows)
 
     def _list(self) -> _Listed:
         """Return the next rows in sending order."""

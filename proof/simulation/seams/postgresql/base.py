@@ -45,13 +45,17 @@ class DatabaseWrapper(base.DatabaseWrapper):
         self.on_insert: Callable[[Any], Callable[[], None]] | None = None
         """Takes the next inserted row's values, and returns a function to call at its commit."""
         self.uncommitted: list[Callable[[], None]] = []
+        self._used: list[psycopg.Connection[Any]] = []
         self._savepoints: dict[str, int] = {}
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
         self.isolation_level = psycopg.IsolationLevel.READ_COMMITTED
         World.current.database.sessions.append(self)
-        if self.idle:
-            return self.idle.pop()
+        # The product can tell that it has reconnected by the identity of the connection.
+        for session in reversed(self.idle):
+            if session not in self._used:
+                self.idle.remove(session)
+                return session
         options = f"-c lock_timeout={LOCK_TIMEOUT}"
         return super().get_new_connection(conn_params | {"options": options})
 
@@ -69,6 +73,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
         if self.is_usable():
             self.connection.rollback()
             self.idle.append(self.connection)
+            self._used.append(self.connection)
             self.connection = self.closed
             World.current.database.sessions.remove(self)
             self.end_transaction()
