@@ -45,7 +45,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
         self.on_insert: Callable[[Any], Callable[[], None]] | None = None
         """Takes the next inserted row's values, and returns a function to call at its commit."""
         self.uncommitted: list[Callable[[], None]] = []
-        self._used: list[psycopg.Connection[Any]] = []
+        self._previous: psycopg.Connection[Any] | None = None
         self._savepoints: dict[str, int] = {}
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
@@ -53,7 +53,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
         World.current.database.sessions.append(self)
         # The product can tell that it has reconnected by the identity of the connection.
         for session in reversed(self.idle):
-            if session not in self._used:
+            if session is not self._previous:
                 self.idle.remove(session)
                 return session
         options = f"-c lock_timeout={LOCK_TIMEOUT}"
@@ -73,7 +73,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
         if self.is_usable():
             self.connection.rollback()
             self.idle.append(self.connection)
-            self._used.append(self.connection)
+            self._previous = self.connection
             self.connection = self.closed
             World.current.database.sessions.remove(self)
             self.end_transaction()
