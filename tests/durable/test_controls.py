@@ -23,6 +23,7 @@ from groupqueue.outbox.sliced_flows import SlicedFlow
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.redis import RedisTransport
+from support.servers import wait_for_next_ms
 from tests.durable.conftest import (
     ALL_DATABASES,
     count_rows,
@@ -664,3 +665,21 @@ def test_second_loss_that_returns_to_a_restore_keeps_a_newer_pause(snapshots) ->
     relay()
 
     assert paused_groups() == {"group": "second"}
+
+
+def test_resume_holds_after_a_loss_that_returns_to_a_restore(snapshots, default_client) -> None:
+    queue = get_queue()
+    publish_range(1)
+    queue.pause("group")
+    relay()
+    snapshots.flush()
+    publish_range(1)  # This restores the group with its pause, but not the mirror token.
+    during_restore = snapshots.save()
+    relay()
+    snapshots.restore(during_restore)
+    wait_for_next_ms(default_client)
+
+    assert queue.resume("group")
+    relay()
+
+    assert paused_groups() == {}

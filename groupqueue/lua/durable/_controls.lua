@@ -169,6 +169,8 @@ local function restore_after_loss(shard, mirrored, mirror_token, mirrored_ms, re
   -- rate limits since they were mirrored.
   local rates_changed_ms = tonumber(redis.call("HGET", shard.prefix .. ":meta", "rated") or "") or 0
   local keeps_current_rates = rates_changed_ms > mirrored_ms
+  -- Make record_control remember removals from now on, or a newer token would restore a removed control again.
+  redis.call("HSET", shard.prefix .. ":meta", "mirrored", "1")
   for _, control in ipairs(mirrored) do
     local is_first_restore = add_restored(restored, control.name, mirror_token)
     local is_removed = false
