@@ -247,10 +247,10 @@ def _follow_production_page(project: Project, server: Server) -> None:
     with redis.Redis.from_url(server.url) as client:
         client.flushall()
 
-    output = project.run(worker)
+    output = project.run(worker, with_stderr=True)
 
     printed = re.findall(r"(?m)^(?:Charged|Shipped) .*", output)
-    assert printed == ["Charged 10.00 euros for order 4", "Shipped order 4"]
+    assert printed == ["Charged 10.00 euros for order 4", "Shipped order 4"], output
 
 
 def _follow_admin_page(project: Project) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -20,6 +21,7 @@ from groupqueue import Delivery, Outgoing, Reject, handler, publish, publish_man
 from groupqueue.core import calls
 from groupqueue.exceptions import NotConfirmed, ServerUnavailable
 from groupqueue.outbox import queries
+from groupqueue.outbox.durable import checking
 from groupqueue.outbox.durable.checking import Checker
 from groupqueue.outbox.durable.restoring import Restorer
 from groupqueue.outbox.durable.rows import KeptRows
@@ -650,6 +652,30 @@ def test_busy_queues_take_turns_before_their_markers_expire(
     for rows in set(turns):
         seconds = [number / 2 for number, other in enumerate(turns) if other is rows]
         assert max(later - earlier for earlier, later in pairwise(seconds)) < 30
+
+
+@pytest.mark.parametrize("obstacle", ["failed poll", "outdated pass", "other relay"])
+def test_burst_looks_for_messages_after_a_poll_that_sent_none(snapshots, obstacle) -> None:
+    publish("t", "lost", group="group")
+    relay()
+    snapshots.flush()
+    worker = Relay("burst")
+    interruptions = {
+        "failed poll": mock.patch.object(TableRelay, "_poll", side_effect=ServerUnavailable("")),
+        "outdated pass": mock.patch.object(Checker, "_save", side_effect=checking._Outdated),
+        "other relay": contextlib.nullcontext(),
+    }
+    if obstacle == "other relay":  # It restores the message after the worker's last fetch.
+        relay()
+
+    with interruptions[obstacle]:
+        looks_again = worker.catch_up()
+    seen = []
+    while looks_again:
+        seen = [message.payload for message in get_queue().peek("group").messages]
+        looks_again = worker.catch_up()
+
+    assert seen == ["lost"]
 
 
 @pytest.mark.parametrize("work", ["pruning", "checking after a failed send"])
