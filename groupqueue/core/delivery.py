@@ -59,6 +59,7 @@ class Delivery(Generic[P_co]):
         "_message",
         "_own_lease",
         "_queue",
+        "_survivor_id",
         "get_call",
         "reporter",
         "result_stored_at",
@@ -90,6 +91,8 @@ class Delivery(Generic[P_co]):
         """A weak reference to the worker's call, which has the clock. For internal use."""
         self._log_context: Context | None = None
         """The call's context variables, for the records that other threads log about it."""
+        self._survivor_id = ""
+        """If `once` skips the message because it was superseded, the message that replaced it."""
 
     @property
     def message(self) -> Message:

@@ -69,7 +69,7 @@ class InboxRecord(_Model):
     Other values belong to the *roles* of inbox/removals.py, which aren't records of messages.
     """
     error = models.BinaryField(null=True)
-    """The encoded error of a call that was declined or cancelled."""
+    """The encoded error of a declined or cancelled call. A superseded one has its survivor's id."""
 
     class Meta:
         constraints = (

@@ -167,6 +167,22 @@ def _is_control_undone(history: History, violation: Violation) -> bool:
 
 
 @_exemption(
+    "removal lost before it was saved",
+    "how-to/durable.md",
+    "Changes to stops, pauses and rate limits that the relay hadn't saved yet.",
+)
+def _is_removal_saved_too_late(history: History, violation: Violation) -> bool:
+    """The loss falls between the removal and its save, so the control can be restored first."""
+    match violation:
+        case Violation("control lost", control=Control(is_set=False) as removal):
+            return any(
+                removal.began_at < loss.ended_at and loss.at < removal.saved_at
+                for loss in history.losses
+            )
+    return False
+
+
+@_exemption(
     "new message before the controls are back",
     "how-to/durable.md",
     "After a loss, stops, pauses and rate limits are restored first, but new messages can run until"

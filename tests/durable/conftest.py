@@ -6,6 +6,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import redis
@@ -15,6 +16,7 @@ from groupqueue import Outgoing, handlers, publish_many, registry
 from groupqueue.core import calls
 from groupqueue.outbox import queries
 from groupqueue.outbox.durable import keeper
+from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.models import KeptCheckpoint, KeptMessage, OutgoingMessage
 from groupqueue.outbox.relay import TableRelay
 from groupqueue.outbox.senders import keeping
@@ -143,6 +145,21 @@ def relay(table: TableRelay | None = None) -> int:
 
 def publish_range(count: int, group: str = "group", **options: Any) -> list[str]:
     return publish_many(Outgoing("t", number, group=group, **options) for number in range(count))
+
+
+def publish_in_overlapping_transactions(
+    snapshots: Snapshots, send: Callable[[int], object]
+) -> None:
+    """Leave the messages 2 and 1 in Redis, and their pending rows in the opposite order."""
+    send(1)
+    slow_row = OutgoingMessage.objects.get()
+    OutgoingMessage.objects.all().delete()
+    snapshots.flush()
+    send(2)
+    slow_row.save()
+    with mock.patch.object(KeptRows, "keep", side_effect=SystemExit), pytest.raises(SystemExit):
+        relay()  # The sender dies before it has kept the rows.
+    assert count_rows() == (2, 0)
 
 
 def record(topic: str = "t", **options: Any) -> list[Any]:

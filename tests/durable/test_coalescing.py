@@ -1,4 +1,4 @@
-"""Tests that the database decides which `once` calls supersede which."""
+"""Tests that the database decides which calls supersede or duplicate which."""
 
 from __future__ import annotations
 
@@ -12,8 +12,10 @@ from groupqueue import Delivery, handler, publish
 from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.inbox import removals
 from groupqueue.outbox.models import InboxRecord, OutgoingMessage
+from groupqueue.outbox.senders import worklist
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
+from groupqueue.worker.dispatch.planner import Planner
 from groupqueue.worker.execution import executor
 from tests.durable.conftest import (
     ALL_DATABASES,
@@ -21,27 +23,16 @@ from tests.durable.conftest import (
     Snapshots,
     count_rows,
     payloads,
+    publish_in_overlapping_transactions,
     publish_range,
     record,
     relay,
 )
 from tests.durable.sql_helpers import before_statement, in_other_thread, run, sqlite_locked
 from tests.tasks.job_helpers import plan
+from tests.worker.local_worker import LocalWorker
 
 INBOX = removals.Inbox("default", "default", "group")
-
-
-def publish_in_overlapping_transactions(snapshots: Snapshots) -> None:
-    """Leave the messages 2 and 1 in Redis, and their pending rows in the opposite order."""
-    publish("t", 1, group="group")
-    slow_row = OutgoingMessage.objects.get()
-    OutgoingMessage.objects.all().delete()
-    snapshots.flush()
-    publish("t", 2, group="group")
-    slow_row.save()
-    with mock.patch.object(KeptRows, "keep", side_effect=SystemExit), pytest.raises(SystemExit):
-        relay()  # The sender dies before it has kept the rows.
-    assert (payloads(), count_rows()) == ([2, 1], (2, 0))
 
 
 @ALL_SERVERS
@@ -62,7 +53,8 @@ def test_calls_do_not_supersede_each_other_across_a_loss(
             executor.run(other_calls.pop())
 
     other_calls: list[Any] = []
-    publish_in_overlapping_transactions(snapshots)
+    publish_in_overlapping_transactions(snapshots, lambda n: publish("t", n, group="group"))
+    assert payloads() == [2, 1]
 
     with before_statement("superseded", lambda: in_other_thread(lose_and_merge_in_the_other_order)):
         for call in plan():
@@ -118,3 +110,40 @@ def test_merge_is_postponed_while_another_call_holds_the_sqlite_lock() -> None:
     run_until_empty()
 
     assert (handled, run("PRAGMA busy_timeout")) == ([2], [(3600000,)])
+
+
+@pytest.mark.parametrize("is_burst", [False, True])
+def test_group_that_waits_for_the_sqlite_lock_is_parked(*, is_burst: bool) -> None:
+    record(once=True, coalesce=True)
+    publish_range(2)
+    worker = LocalWorker()
+    client = worker.create_client()
+    client.finish_fetch(client.start_fetch(1, 1))
+
+    with sqlite_locked(), mock.patch.object(worker.table, "resolve") as resolve:
+        client.run(Planner(worker.table, use_windows=not is_burst).plan(client.extender))
+
+    [(_owned, settlement)] = [call.args for call in resolve.call_args_list]
+    # A burst would exit without a parked group.
+    assert (settlement.outcome, settlement.value != "0") == ("release", not is_burst)
+
+
+@ALL_DATABASES
+@pytest.mark.parametrize("is_resent", [False, True])
+def test_duplicate_keeps_its_row_while_its_original_is_pending(
+    snapshots: Snapshots, *, is_resent: bool
+) -> None:
+    handled = record()
+    with mock.patch.object(KeptRows, "keep", side_effect=SystemExit), pytest.raises(SystemExit):
+        publish("t", "same", group="first", dedup_key="key", dedup_by="key")
+    original_id = OutgoingMessage.objects.get().message_id
+
+    with mock.patch.object(worklist, "MAX_RELISTS_PER_GROUP", int(is_resent)):
+        assert publish("t", "same", group="second", dedup_key="key", dedup_by="key") == original_id
+    assert count_rows() == (2, 0)
+
+    snapshots.flush()
+    relay()
+    assert count_rows() == (0, 1)
+    run_until_empty()
+    assert handled == ["same"]

@@ -19,15 +19,24 @@ from groupqueue.outbox.inbox import queries as inbox_queries
 from groupqueue.outbox.inbox import removals
 from groupqueue.outbox.inbox.pruning import InboxPruner
 from groupqueue.outbox.models import InboxRecord
-from groupqueue.queues import inbox_cancellation
+from groupqueue.queues import cancellation, inbox_cancellation
+from groupqueue.queues.cancellation import CancelStatus
 from groupqueue.tasks import acancel, cancel, task
 from groupqueue.testing import run_until_empty
+from groupqueue.transport.connections import get_transport
 from groupqueue.worker.execution import executor
-from tests.durable.conftest import ALL_DATABASES, ALL_SERVERS, Snapshots, count_rows, relay
+from tests.durable.conftest import (
+    ALL_DATABASES,
+    ALL_SERVERS,
+    Configure,
+    Snapshots,
+    count_rows,
+    relay,
+)
 from tests.durable.sql_helpers import before_statement, in_other_thread, run, sqlite_locked
 from tests.durable.task_handlers import _task_handlers  # noqa: F401 - a fixture
 from tests.management.conftest import run_cli
-from tests.tasks.job_helpers import plan
+from tests.tasks.job_helpers import get_status, plan
 
 hooks: list[Callable[[], object]] = []
 """The next calls each run one of these first."""
@@ -66,6 +75,11 @@ def forgetful_book(number: int) -> None:
 @task(group="account", once=True, coalesce=True)
 def merging_book(number: int) -> None:
     write_note(number)
+
+
+@task(group="account", once=True, coalesce=True)
+async def async_merging_book(number: int) -> None:
+    await sync_to_async(write_note)(number)
 
 
 @task(once=True, max_attempts=1, on_exhausted="dead_letter")
@@ -375,7 +389,7 @@ def test_merge_during_the_cancellation_wins() -> None:
     assert drain() == [2]
 
 
-@pytest.mark.parametrize(("index", "notes"), [(0, [3]), (1, [1, 3]), (2, [1, 2])])
+@pytest.mark.parametrize(("index", "notes"), [(0, [3]), (1, [1, 3]), (2, [2])])
 def test_cancelled_call_does_not_merge_after_a_failover(
     snapshots: Snapshots, index: int, notes: list[int]
 ) -> None:
@@ -387,3 +401,57 @@ def test_cancelled_call_does_not_merge_after_a_failover(
 
     assert drain() == notes
     assert_is_cancelled(results[index])
+
+
+@pytest.mark.parametrize("withdrawn_count", [1, 2])
+def test_call_that_could_not_be_cancelled_lets_the_others_merge(withdrawn_count: int) -> None:
+    results = [merging_book.enqueue(number) for number in range(1, 7)]
+    with mock.patch.object(cancellation, "_cancel", return_value=CancelStatus.MERGED):
+        assert not any(cancel(result) for result in results[-withdrawn_count:])
+
+    assert drain() == list(range(6 - withdrawn_count, 7))
+
+
+@ALL_DATABASES
+@pytest.mark.parametrize("job", [merging_book, async_merging_book], ids=["sync", "async"])
+def test_calls_share_the_cancellation_of_a_survivor_that_redis_had_yet_to_merge(job: Any) -> None:
+    results = [job.enqueue(number) for number in (1, 2, 3)]
+    supersede = removals.supersede
+
+    def merge_and_cancel(*arguments: Any) -> bool:
+        may_replace = supersede(*arguments)
+        run_cli("cancel", results[-1].id, "--yes")
+        return may_replace
+
+    with mock.patch.object(removals, "supersede", merge_and_cancel):
+        assert drain() == []
+
+    for result in results:
+        assert_is_cancelled(result)
+
+
+@pytest.mark.parametrize("has_crashed", [False, True])
+def test_superseded_call_that_returns_reports_its_survivors_result(
+    configure: Configure, snapshots: Snapshots, default_client: Any, *, has_crashed: bool
+) -> None:
+    superseded = merging_book.enqueue(1)
+    replica = snapshots.save()
+    survivor = merging_book.enqueue(2)
+    plan()
+    snapshots.restore(replica)
+    if has_crashed:
+        configure(MAX_CRASHES=1)
+        assert get_transport().claim("dead-worker", 3600)
+        prefix = get_queue().shards.prefixes[0]
+        default_client.delete(f"{prefix}:lock:account")
+        default_client.zadd(f"{prefix}:ready:0", {"account": 0})
+
+    calls = plan(runs_suspects=True)
+    assert len(calls) == (0 if has_crashed else 1)
+    for call in calls:
+        executor.run(call)
+    get_transport().recover("worker", 0, is_dead=True)  # `plan` settles nothing.
+    assert get_status(superseded) == "READY"
+
+    assert drain() == [2]
+    assert get_status(superseded) == get_status(survivor) == "SUCCESSFUL"

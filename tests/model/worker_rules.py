@@ -393,6 +393,8 @@ class WorkerRules(BaseRules):
         assert stored
         replacement = calls.tasks.replace_errors(self.prefix, ended.id, stored.entries)
         assert self._perform(replacement, lose_reply=lose_reply) == 1
+        link = calls.tasks.link_task(self.prefix, ended._replace(id=new_id()), ended.id)
+        self._perform(link, lose_reply=lose_reply)
         progress = calls.tasks.progress(self.prefix, ended, [TaskSuccess(ended, b"", DAY_MS)])
         assert not self.transport.perform(progress)
         report = calls.tasks.report_task(self.prefix, ended, 1, b"half", retention_ms=DAY_MS)

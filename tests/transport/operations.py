@@ -333,6 +333,11 @@ OPERATIONS: dict[str, Prepare] = {
     "replace_errors": _script_call(
         lambda prefix: calls.tasks.replace_errors(prefix, "0" * 32, [TaskEvent(7, "READY", 9, b"")])
     ),
+    "link_task": _script_call(
+        lambda prefix: calls.tasks.link_task(
+            prefix, Lease("group", 1, "2" * 32, b"", 0, 1, 0, 0, 0), "3" * 32
+        )
+    ),
     "report_task": _report,
     "cancel_message": _cancel_message,
     "result": _script_call(lambda prefix: calls.tasks.result(prefix, "0" * 32)),

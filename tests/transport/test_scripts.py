@@ -576,6 +576,11 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         {"id": "an id", "count": 1},
         [{"entry": b"7 READY 9 short"}],
     ),
+    "link_task": (
+        calls.tasks.link_task("prefix", LEASES[0], "a survivor"),
+        {"id": LEASES[0].id, "group": LEASES[0].group, "survivor_id": "a survivor"},
+        [],
+    ),
     "scan_results": (
         calls.eviction.scan_results("prefix", "7", 9),
         {"cursor": "7", "cutoff_ms": 9},

@@ -73,6 +73,12 @@ def record_task(
     return ScriptCall("record_task", prefix, arguments, decode, repeatable=True)
 
 
+def link_task(prefix: str, lease: Lease, survivor_id: str) -> ScriptCall[int]:
+    """Make a superseded task report its survivor's result."""
+    arguments = (lease.id, encode_name(lease.group), survivor_id)
+    return ScriptCall("link_task", prefix, arguments, decode_count, repeatable=True)
+
+
 def replace_errors(prefix: str, message_id: str, entries: Sequence[TaskEvent]) -> ScriptCall[int]:
     """Replace the details of a record's entries. The result is the number that were found."""
     arguments: list[Argument] = [message_id, len(entries), *map(encode_event, entries)]

@@ -9,6 +9,7 @@
 --                            only has those of the first and the last
 -- Reply {length of the journal, {entry, …}, 1 if a sweep is needed or else 0, index of the first entry}
 --   See append_changes in durable/_kept.lua for the entries. A page has at most 500 entries or about 4 MB.
+--   The entry of a superseded task only names its survivor while that id is in `kept:<database>`.
 -- Invariants: nothing is removed unless the journal starts with exactly the applied entries. An id is only forgotten
 -- here after its row has been deleted.
 -- The journal tells the relay which rows to delete or update. An entry is "<kind><time in µs><id><detail>". Some
@@ -63,6 +64,15 @@ local function remove_applied_page()
   forget_kept(shard, database, finished_ids)
 end
 
+-- A survivor whose id has been forgotten is finished, and one from another database has no row in this database.
+local function omit_unknown_survivor(entry)
+  local names_survivor = string.sub(entry, 1, 1) == CHANGE_FINISHED and #entry > CHANGE_HEADER_LENGTH
+  if not names_survivor then return entry end
+  local survivor_id = string.sub(entry, CHANGE_HEADER_LENGTH + 1)
+  if redis.call("HEXISTS", shard.prefix .. ":kept:" .. database, survivor_id) == 1 then return entry end
+  return string.sub(entry, 1, CHANGE_HEADER_LENGTH)
+end
+
 -- Return the entries from index `start`. An entry can hold a whole body, so read in chunks to limit the size.
 local function read_journal_page(start, length)
   local wanted = math.min(length - start, PAGE_SIZE)
@@ -71,7 +81,7 @@ local function read_journal_page(start, length)
   while #entries < wanted and bytes < MAX_BYTES do
     local index = start + #entries
     for _, entry in ipairs(redis.call("LRANGE", journal, format_int(index), format_int(index + CHUNK_SIZE - 1))) do
-      entries[#entries + 1] = entry
+      entries[#entries + 1] = omit_unknown_survivor(entry)
       bytes = bytes + #entry
     end
   end

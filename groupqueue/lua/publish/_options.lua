@@ -143,7 +143,8 @@ end
 
 --@define deduplicate
 -- Return the new messages, the duplicates and the conflicts. The last two are {index, original id, …}.
--- The messages whose ids are in `stored_ids` or whose groups are in `blocked_groups` are left out.
+-- The messages whose ids are in `stored_ids` or whose groups are in `blocked_groups` are left out. If such a message
+-- is a duplicate, its `original_id` is set.
 --@include find_original
 local function deduplicate(shard, messages, stored_ids, blocked_groups)
   local new_messages = {}
@@ -159,6 +160,7 @@ local function deduplicate(shard, messages, stored_ids, blocked_groups)
     end
     if stored_ids[message.id] or is_blocked then
       -- Already stored by an earlier call, or waiting for its group to be restored.
+      if not is_conflict then message.original_id = original_id end
     elseif original_id then
       local list = is_conflict and conflicts or duplicates
       list[#list + 1] = message.number

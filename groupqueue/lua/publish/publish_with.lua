@@ -158,6 +158,14 @@ local function store_durable_rows(sender, messages, stored_ids, tails)
   local reply, new_messages = store_rows(sender, messages, stored_ids, blocked_groups)
   -- Store each new message's id and position in `kept:<database>`.
   local kept = keep_messages(shard, sender.database, send, messages, new_messages)
+  -- Whether a duplicate's row may be deleted depends on its original, so repeat what an earlier call has reported.
+  local duplicates = reply[3]
+  for _, message in ipairs(messages) do
+    if message.original_id and not send.positions[message.id] then
+      duplicates[#duplicates + 1] = message.number
+      duplicates[#duplicates + 1] = message.original_id
+    end
+  end
   reply[#reply + 1] = kept
   reply[#reply + 1] = send.known
   reply[#reply + 1] = send.may_leave and 1 or 0

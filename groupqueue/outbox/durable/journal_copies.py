@@ -43,7 +43,7 @@ class JournalCopy:
         """Apply the changes, and return the ids of the messages that wait for a pending row."""
         pending_ids: set[str] = set()
         for chunk in chunked(list(self._changes), queries.MAX_BATCH_ROWS):
-            pending_ids |= journal.apply_changes(self._rows, self._omit_outdated(chunk))
+            pending_ids |= journal.apply_changes(self._rows, self._omit_outdated(chunk)).pending
         self._changes = {
             change: None for change in self._changes if change.message_id in pending_ids
         }

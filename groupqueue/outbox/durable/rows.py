@@ -63,6 +63,14 @@ _MOVE_MANY = (
     f" {_INSERT} decode(name, 'hex'), {', '.join(_NUMBERS)} FROM gone JOIN input ON key = id"
     " ORDER BY place RETURNING message_id"
 )
+# Parameters: arrays of all ids, of the superseded ids, and of their survivors' ids.
+_DELETE_SUPERSEDED = (
+    f"WITH locked AS (SELECT message_id FROM {_KEPT} WHERE message_id = ANY(%s::text[])"
+    " ORDER BY message_id FOR UPDATE),"
+    f" gone AS (DELETE FROM {_KEPT} WHERE message_id = ANY(ARRAY(SELECT superseded"
+    " FROM unnest(%s::text[], %s::text[]) AS input (superseded, survivor)"
+    " WHERE survivor IN (SELECT message_id FROM locked)))) SELECT message_id FROM locked"
+)
 
 
 class Accepted(NamedTuple):
@@ -371,6 +379,25 @@ class KeptRows:
             start = sql.delete_from(self.using, KeptMessage, "gq_kept_message")
             sql.execute(self.using, f"{start} WHERE {condition}", values)
 
+    def delete_superseded(self, survivors: Mapping[str, str]) -> set[str]:
+        """Delete the rows of the tasks whose survivors have rows, and return the ids of the others.
+
+        After a loss, two calls can each be reported as the other's survivor. Locking the survivor's
+        row ensures that one of the two rows remains.
+        """
+        if not survivors:
+            return set()
+        ids = {*survivors, *survivors.values()}
+        connection = connections[self.using]
+        if connection.vendor == "postgresql":
+            arrays = [sql.to_array(column) for column in (ids, survivors, survivors.values())]
+            locked = {row[0] for row in sql.select(self.using, _DELETE_SUPERSEDED, arrays)}
+        else:
+            with query_timeout(connection), transaction.atomic(using=self.using):
+                locked = self._lock_portable(ids)
+                self.delete([key for key, survivor in survivors.items() if survivor in locked])
+        return {key for key in locked & survivors.keys() if survivors[key] not in locked}
+
     def update(self, message_id: str, time_us: int, **fields: Any) -> None:
         """Change a row, unless a later change has been applied."""
         self._update([message_id], f" AND changed_us < {time_us:d}", changed_us=time_us, **fields)
@@ -405,6 +432,16 @@ class KeptRows:
         sql.execute(self.using, query, settings={})
 
     # Helpers --------------------------------------------------------------------------------
+
+    def _lock_portable(self, message_ids: Collection[str]) -> set[str]:
+        """Lock rows on MySQL or SQLite, and return the ids of those that exist."""
+        condition, values = sql.is_in(self.using, "message_id", message_ids)
+        if connections[self.using].vendor == "mysql":
+            condition += " FOR UPDATE"
+        else:
+            queries.check_access(self.using)  # This write takes SQLite's lock.
+        rows = self._select("message_id", "gq_kept_message", condition, values)
+        return {message_id for (message_id,) in rows}
 
     def _iterate_group(self, group: str, columns: str) -> Iterator[list[Any]]:
         """Yield pages of a group's rows. Each row has `joins` and `id`, followed by `columns`."""

@@ -97,9 +97,9 @@ class State(NamedTuple):
 class Ending(NamedTuple):
     """How a call has ended for good, without its writes."""
 
-    outcome: Literal["declined", "cancelled"]
+    outcome: Literal["declined", "cancelled", "superseded"]
     error: bytes
-    """The result of `encode_error`."""
+    """The result of `encode_error`. A superseded call has its survivor's id, if that is known."""
     superseded_ids: Sequence[str] = ()
     """When it is written, the messages that the call has superseded."""
 
@@ -208,14 +208,14 @@ def record_ending(using: str, delivery: Delivery, ending: Ending) -> None:
 
 
 def read_endings(using: str, queue: str, message_ids: Collection[str]) -> dict[str, Ending]:
-    """Return the endings of those recorded messages that were declined or cancelled, by id."""
+    """Return the endings of those recorded messages that haven't committed, by id."""
     condition, values = sql.is_in(using, "message_id", message_ids)
     query = (
         f"SELECT message_id, ending, error FROM {sql.scan(using, InboxRecord, 'gq_inbox_message')}"
-        f" WHERE queue_key = %s AND {condition} AND ending <> %s"
+        f" WHERE queue_key = %s AND {condition} AND ending IS NOT NULL"
     )
-    rows = sql.select(using, query, [queries.get_queue_key(queue), *values, SUPERSEDED])
-    return {message_id: Ending(outcome, bytes(error)) for message_id, outcome, error in rows}
+    rows = sql.select(using, query, [queries.get_queue_key(queue), *values])
+    return {message_id: Ending(outcome, bytes(error or b"")) for message_id, outcome, error in rows}
 
 
 def probe(using: str, delivery: Delivery) -> bool | None:

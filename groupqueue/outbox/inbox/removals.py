@@ -34,6 +34,8 @@ from groupqueue.outbox.inbox.queries import (
 from groupqueue.outbox.inbox.transaction import autocommit
 from groupqueue.outbox.models import InboxRecord
 
+SQLITE_WAIT_MS = 3
+"""The dispatcher waits this long for each group, and starts no other call meanwhile."""
 _RESERVED = "reserved"
 """The ending of a record that only serves as a lock, and is deleted before the commit."""
 _CANCELLED = "cancelled"
@@ -70,7 +72,7 @@ def supersede(
     endings = dict.fromkeys(earlier_ids, SUPERSEDED) | wanted
     using = inbox.using
     with autocommit(using), _limit_sqlite_wait(using), _transaction(inbox, endings):
-        stored = _insert_missing(inbox, endings)
+        stored = _insert_missing(inbox, endings, survivor_id.encode())
         if any(stored.get(message_id) != ending for message_id, ending in wanted.items()):
             transaction.set_rollback(True, using=using)
             return False
@@ -87,6 +89,12 @@ def withdraw(inbox: Inbox, message_id: str) -> bool:
         Locked: If that can't be decided without waiting.
     """
     return _insert_one(inbox, _get_role_id(message_id), _WITHDRAWN) == _WITHDRAWN
+
+
+def is_withdrawn(inbox: Inbox, message_id: str) -> bool:
+    """Return whether `withdraw` has succeeded for a call."""
+    rows = sql.select(inbox.using, *_select_endings(inbox, [_get_role_id(message_id)]))
+    return any(ending == _WITHDRAWN for _id, ending in rows)
 
 
 def cancel(inbox: Inbox, message_id: str, error: bytes) -> bool:
@@ -151,7 +159,7 @@ def _limit_sqlite_wait(using: str) -> Iterator[None]:
         return
     [(usual_ms,)] = sql.select(using, "PRAGMA busy_timeout")
     session = connections[using].connection
-    session.execute(f"PRAGMA busy_timeout = {LOCK_WAIT_MS}")
+    session.execute(f"PRAGMA busy_timeout = {SQLITE_WAIT_MS}")
     try:
         yield
     finally:

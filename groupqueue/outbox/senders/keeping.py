@@ -98,13 +98,15 @@ class KeepingDisposal(Disposal):
         unneeded_ids = set()  # Messages such as duplicates, whose rows can be deleted.
         outdated_keys = set()  # Groups that must be listed and sent again.
         missing_tail_ids = set()  # The message ids of the tails that the shard doesn't have.
+        undecided_ids = self._find_undecided_duplicates(reply)
         for (position, _due_ms), row in zip(reply.result.kept, reply.rows, strict=True):
-            if position == NOT_STORED:
+            if position == NOT_STORED and row.envelope.id not in undecided_ids:
                 unneeded_ids.add(row.envelope.id)
                 continue
             if row.envelope.id in durable_ids:
                 continue
-            # The shard lacks earlier messages, or another sender has extended the tail first.
+            # The shard lacks earlier messages, or another sender has extended the tail first, or is
+            # about to keep a duplicate's original.
             group_key = queries.get_group_key(row.envelope.group)
             outdated_keys.add(group_key)
             if position == BROKEN:
@@ -132,6 +134,22 @@ class KeepingDisposal(Disposal):
         if reply.result.may_leave:
             return {item.row.envelope.id for item in stored}
         return self._rows.keep(stored)
+
+    def _find_undecided_duplicates(self, reply: Reply) -> set[str]:
+        """Return the ids of the duplicates whose originals are pending.
+
+        After a loss, such a pair could be sent in the other order, and both rows would be deleted.
+        """
+        originals = reply.result.duplicates
+        if not originals:
+            return set()
+        rows = queries.find(self._using, set(originals.values()), "message_id, refused")
+        pending_ids = {message_id for message_id, rejection in rows if not rejection}
+        return {
+            reply.rows[index].envelope.id
+            for index, original_id in originals.items()
+            if original_id in pending_ids
+        }
 
     def _get_stored(self, reply: Reply) -> list[Accepted]:
         """Return the rows that the shard has given a position, each linked to the one before it."""

@@ -39,16 +39,21 @@ FIRST_READ_SIZE = 16
 READ_GROWTH = 8
 # Limits how long the dispatcher is occupied. An unfinished group continues at its next claim.
 MAX_ROUNDS = 100
+LOCKED_DELAY_SECONDS = 0.2
+"""How long to park a group whose merge needs SQLite's write lock, while another call holds it."""
 
 
-def coalesce(table: LeaseTable, leases: Sequence[OwnedLease]) -> Flow[None]:
+def coalesce(
+    table: LeaseTable, leases: Sequence[OwnedLease], *, may_park: bool = False
+) -> Flow[None]:
     """Coalesce the messages of prepared leases from one shard.
 
     Leases are ignored if the handler doesn't coalesce or the group is concurrent. If a call fails,
     the heads of the groups are unknown, and the caller must release the leases.
 
     The leases are updated in place. A lease that can't continue, for example because it has ended
-    in Redis, is finished, so the caller must check which leases are still WAITING.
+    in Redis, is finished, so the caller must check which leases are still WAITING. Without
+    `may_park`, its group can be claimed again at once.
     """
     pending: dict[OwnedLease, Survivor] = {}
     for owned in leases:
@@ -56,23 +61,24 @@ def coalesce(table: LeaseTable, leases: Sequence[OwnedLease]) -> Flow[None]:
             continue
         if owned.handler and owned.handler.coalesce:
             pending[owned] = _build_first_request(owned, owned.handler)
+    delay_seconds = LOCKED_DELAY_SECONDS if may_park else 0
     for _ in range(MAX_ROUNDS):
         if not pending:
             return
-        pending = yield from _run_round(table, leases[0].source, pending)
+        pending = yield from _run_round(table, leases[0].source, pending, delay_seconds)
     for owned in pending:  # These groups continue at their next claim.
         table.resolve(owned, Settlement.release(owned.lease))
 
 
 def _run_round(
-    table: LeaseTable, source: Source, requests: dict[OwnedLease, Survivor]
+    table: LeaseTable, source: Source, requests: dict[OwnedLease, Survivor], delay_seconds: float
 ) -> Flow[dict[OwnedLease, Survivor]]:
     """Send the requests in one script call, and return the requests for the next round."""
     survivors = list(requests.values())
     replies = yield calls.worker.supersede(source.prefix, survivors, rates=source.queue.rates)
     next_requests = {}
     for (owned, request), reply in zip(requests.items(), replies, strict=True):
-        next_request = _apply_reply(table, owned, request, reply)
+        next_request = _apply_reply(table, owned, request, reply, delay_seconds)
         if next_request is not None:
             next_requests[owned] = next_request
     return next_requests
@@ -101,7 +107,11 @@ def _build_first_request(owned: OwnedLease, handler: Handler[Any]) -> Survivor:
 
 
 def _apply_reply(  # noqa: PLR0911 - each return is one outcome of the round
-    table: LeaseTable, owned: OwnedLease, survivor: Survivor, reply: Candidates
+    table: LeaseTable,
+    owned: OwnedLease,
+    survivor: Survivor,
+    reply: Candidates,
+    delay_seconds: float,
 ) -> Survivor | None:
     """Update a lease from a script's reply, and return the next request to send, if any."""
     if reply.status == "moved" and survivor.position > 0:
@@ -127,15 +137,16 @@ def _apply_reply(  # noqa: PLR0911 - each return is one outcome of the round
     table.prepare(owned, handler.timeout_for(owned.source.queue), handler.label)
     count = _count_matching(owned, handler, reply.messages)
     table.mark_waiting(owned)
+    if count and handler.once and owned.source.queue.outbox:
+        allowed = _count_allowed(owned, handler.once, reply.messages[:count], reply.superseded_ids)
+        if allowed is None:
+            table.resolve(owned, Settlement.release(owned.lease, delay_seconds))
+        if not allowed:
+            return None
+        count = allowed
     # "more" means that further candidates may follow. They only matter if all of these matched.
     has_more = reply.status == "more" and count == len(reply.messages)
     matching = reply.messages[:count]
-    if matching and handler.once and owned.source.queue.outbox:
-        may_replace = _may_replace(owned, handler.once, matching, reply.superseded_ids)
-        if may_replace is None:
-            table.resolve(owned, Settlement.release(owned.lease))
-        if not may_replace:
-            return None
     if matching:
         return _build_next_request(owned, handler, survivor, matching, has_more=has_more)
     if has_more:  # The script reached its limit before reading any of this group's candidates.
@@ -169,15 +180,15 @@ def _build_next_request(
     )
 
 
-def _may_replace(
+def _count_allowed(
     owned: OwnedLease, using: str, matching: Sequence[Leased], earlier_ids: Sequence[str]
-) -> bool | None:
-    """Ask the inbox whether the last matching message may replace those before it.
+) -> int | None:
+    """Ask the inbox how many of the matching messages may be coalesced with the head.
 
-    It may not if `once` would skip it. For example, A has run, B is published, and after a data
-    loss the outbox resends A behind B. If A replaced B and was then skipped, no call would see B's
-    changes. If A's first call is still running, `verifies_lease` in `call_once` keeps that call
-    from committing.
+    A message may not replace others if `once` would skip it. For example, A has run, B is
+    published, and after a data loss the outbox resends A behind B. If A replaced B and was then
+    skipped, no call would see B's changes. If A's first call is still running, `verifies_lease` in
+    `call_once` keeps that call from committing.
 
     Nor may B replace A after A has committed, or A would report B's outcome instead of its own.
 
@@ -189,22 +200,27 @@ def _may_replace(
             a worker of an older release may not have recorded them.
 
     Returns:
-        The answer, or None if the question must be asked again at the group's next claim.
+        The number, or None if the question must be asked again at the group's next claim.
     """
     from groupqueue.worker.execution import inbox  # noqa: PLC0415 - needs the outbox app
 
     config = owned.source.queue
-    newest = owned.lease.of(matching[-1])
-    survivor = Delivery(newest, config.codec.decode(newest.payload), config.name)
-    replaced_ids = [owned.lease.id, *(message.id for message in matching[:-1])]
-    try:
-        if config.durable:
-            return inbox.supersede(using, survivor, replaced_ids, earlier_ids)
-        if inbox.is_recorded(using, survivor) is not False:  # None means unknown.
-            return False
-        return not inbox.has_any_run(using, config.name, replaced_ids)
-    except Exception:  # The head's own call reports that the database is unavailable.
-        return False
+    for count in range(len(matching), 0, -1):
+        newest = owned.lease.of(matching[count - 1])
+        survivor = Delivery(newest, config.codec.decode(newest.payload), config.name)
+        replaced_ids = [owned.lease.id, *(message.id for message in matching[: count - 1])]
+        try:
+            may_replace = inbox.supersede(using, survivor, replaced_ids, earlier_ids)
+            if may_replace is None:
+                return None
+            if may_replace:
+                return count
+            # A call that is withdrawn, but wasn't cancelled, mustn't keep the others from merging.
+            if not (config.durable and inbox.is_withdrawn(using, survivor)):
+                break
+        except Exception:  # The head's own call reports that the database is unavailable.
+            break
+    return 0
 
 
 def _count_matching(owned: OwnedLease, handler: Handler[Any], messages: Sequence[Leased]) -> int:

@@ -204,7 +204,8 @@ class Planner:
         try:
             if self._use_windows:
                 yield from open_windows(self._table, leases, self._watch_window)
-            yield from coalesce(self._table, leases)
+            # A worker that doesn't wait for windows would exit without a parked group.
+            yield from coalesce(self._table, leases, may_park=self._use_windows)
         except GroupQueueError as error:
             self._release_after_error(leases, error)
 

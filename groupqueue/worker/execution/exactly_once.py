@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any
 
 from asgiref.sync import sync_to_async
@@ -147,6 +147,19 @@ async def acall_once(
     raise _repeated_conflict(argument)
 
 
+def read_errors(using: str, handled: Sequence[Delivery]) -> dict[str, inbox_queries.Ending]:
+    """Return the endings of the declined and cancelled messages, by id.
+
+    A superseded message is skipped like a committed one. Its delivery is told its survivor.
+    """
+    endings = inbox_queries.read_endings(using, handled[0].queue, [item.id for item in handled])
+    for delivery in handled:
+        ending = endings.get(delivery.id)
+        if ending and ending.outcome == inbox_queries.SUPERSEDED:
+            delivery._survivor_id = endings.pop(delivery.id).error.decode()
+    return endings
+
+
 def to_error(ending: inbox_queries.Ending, queue: str) -> AlreadyDeclined | TaskCancelled:
     """Return the error that makes a delivery end as an earlier one has."""
     if ending.outcome == "cancelled":
@@ -256,7 +269,7 @@ def _skip_handled(
             inbox_queries.refresh(using, queue, repeated_ids)
     else:  # On a server, a single statement leaves no transaction open if this host dies.
         inbox_queries.refresh(using, queue, repeated_ids)
-    endings = inbox_queries.read_endings(using, queue, repeated_ids)
+    endings = read_errors(using, [by_id[message_id] for message_id in repeated_ids])
     # A failure in the rest of the batch must not count against already handled messages.
     for delivery in deliveries:
         if delivery.id in endings:  # If others are unfinished too, the batch will be split.

@@ -27,7 +27,7 @@ from groupqueue.outbox.inbox import queries as inbox_queries
 from groupqueue.outbox.inbox import removals
 from groupqueue.outbox.inbox.transaction import autocommit
 from groupqueue.worker.call import AttemptOutcome, HandlerCall
-from groupqueue.worker.execution.exactly_once import acall_once, call_once, to_error
+from groupqueue.worker.execution.exactly_once import acall_once, call_once, read_errors, to_error
 from groupqueue.worker.execution.failures import was_asked_to_stop
 
 MIN_IDLE_SECONDS = 5.0
@@ -111,11 +111,16 @@ def read_inbox(
 def supersede(
     using: str, survivor: Delivery, replaced_ids: Sequence[str], earlier_ids: Sequence[str]
 ) -> bool | None:
-    """Record that a message replaces others, and return whether it may.
+    """Return whether a message may replace others. On a durable queue, record that it does.
 
     `earlier_ids` are the messages that the first of those has replaced. None means that another
     call holds SQLite's write lock, so that the group's call couldn't run now either.
     """
+    if not conf.get_config(survivor.queue).durable:
+        if is_recorded(using, survivor) is not False:  # None means unknown.
+            return False
+        with autocommit(using):
+            return not inbox_queries.has_any_run(using, survivor.queue, replaced_ids)
     with autocommit(using):
         # Unlike the records, this includes what older workers have handled.
         if inbox_queries.read(using, [survivor]).handled_ids:
@@ -125,6 +130,13 @@ def supersede(
         return removals.supersede(inbox, survivor.id, replaced_ids, earlier_ids)
     except removals.Locked:
         return None if connections[using].vendor == "sqlite" else False
+
+
+def is_withdrawn(using: str, delivery: Delivery) -> bool:
+    """Return whether `cancel()` has kept a message from replacing others."""
+    inbox = removals.Inbox(using, delivery.queue, delivery.group)
+    with autocommit(using):
+        return removals.is_withdrawn(inbox, delivery.id)
 
 
 def recover_commit(call: HandlerCall) -> bool:
@@ -140,7 +152,7 @@ def recover_commit(call: HandlerCall) -> bool:
         with autocommit(using), query_timeout(connections[using]), transaction.atomic(using=using):
             handled_ids = inbox_queries.read(using, deliveries).handled_ids
             if handled_ids:
-                endings = inbox_queries.read_endings(using, call.queue.name, handled_ids)
+                endings = read_errors(using, deliveries)
         if not endings and all(delivery.id in handled_ids for delivery in deliveries):
             call.record_commit()
             _recover_result(call)
@@ -161,16 +173,10 @@ def is_recorded(using: str, delivery: Delivery) -> bool | None:
         return inbox_queries.probe(using, delivery)
 
 
-def has_any_run(using: str, queue: str, message_ids: Sequence[str]) -> bool:
-    """Return whether any of these messages has committed, or was declined or cancelled."""
-    with autocommit(using):
-        return inbox_queries.has_any_run(using, queue, message_ids)
-
-
 def read_ending(using: str, delivery: Delivery) -> inbox_queries.Ending | None:
     """Return the ending of a message for which `is_recorded` is true, or None if it succeeded."""
     with autocommit(using):
-        return inbox_queries.read_endings(using, delivery.queue, [delivery.id]).get(delivery.id)
+        return read_errors(using, [delivery]).get(delivery.id)
 
 
 def _write_ending(

@@ -128,7 +128,11 @@ class Attempt:
             self._keep_encoded(encode_return_value(self._delivery, self._config, return_value))
 
     def skip(self) -> None:
-        """Use instead of `keep` if `once` skipped the task, since an earlier delivery committed."""
+        """Use instead of `keep` if `once` skipped the task, since the inbox has its record."""
+        if self._delivery._survivor_id:
+            with contextlib.suppress(ServerUnavailable):
+                self._link_to_survivor()
+            return
         if self.stores_result:
             with contextlib.suppress(ServerUnavailable):
                 self._record("RUNNING")  # This also reads the earlier entries.
@@ -149,6 +153,8 @@ class Attempt:
 
     def succeed(self, sender: type) -> None:
         """Store the result that was passed to `keep` if necessary, and send `task_finished`."""
+        if self._delivery._survivor_id:  # The outcome is that of the survivor's run.
+            return
         if self.must_record_success():
             try:
                 self._record_success()
@@ -237,6 +243,17 @@ class Attempt:
         is_alone = self._delivery.is_head and not self._delivery.lease.rest
         return not is_alone and len(self._encoded_value) > MAX_SHARED_RESULT_BYTES
 
+    def _link_to_survivor(self) -> None:
+        """Make a superseded task report its survivor's result, as the merge would have done."""
+        if not self.stores_result:
+            return
+        delivery = self._delivery
+        flow = self._config.shards.run_for_group(
+            delivery.lease.group,
+            lambda prefix: calls.tasks.link_task(prefix, delivery.lease, delivery._survivor_id),
+        )
+        get_queue(self._config.name).run(flow)
+
     def _keep_earlier_value(self) -> None:
         """Keep the return value that an earlier delivery stored, or None if it stored none."""
         for entry in reversed(self._entries):
@@ -324,6 +341,9 @@ class Attempt:
 def recover_result(delivery: Delivery) -> TaskSuccess | None:
     """Return the result of a task that committed under an earlier lease, with any stored value."""
     attempt = Attempt(delivery)
+    if delivery._survivor_id:
+        attempt._link_to_survivor()
+        return None
     shards = conf.get_config(delivery.queue).shards
     flow = shards.run_for_group(
         delivery.group, lambda prefix: calls.tasks.result(prefix, delivery.id)

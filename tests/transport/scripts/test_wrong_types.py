@@ -472,6 +472,12 @@ async def _replace_errors(shard: Shard) -> Operation:
     return lambda: shard.transport.perform(call)
 
 
+async def _link_task(shard: Shard) -> Operation:
+    superseded = Lease("second", 1, "0" * 32, b"body", 0, 1, 0, 0, 0)
+    call = calls.tasks.link_task(shard.prefix, superseded, "1" * 32)
+    return lambda: shard.transport.perform(call)
+
+
 async def _result(shard: Shard) -> Operation:
     await (await _record(shard))()
     return lambda: shard.transport.perform(calls.tasks.result(shard.prefix, "0" * 32))
@@ -664,6 +670,7 @@ CASES = {
     "record_task": Case("record_task", _record, ("result:" + "0" * 32,)),
     "progress": Case("progress", _progress, ("holders", "lock:first", "q:first")),
     "replace_errors": Case("replace_errors", _replace_errors, ("result:" + "0" * 32,)),
+    "link_task": Case("link_task", _link_task),
     "report_task": Case("report_task", _report_task, ("task:" + "0" * 32,)),
     "cancel_message": Case(
         "cancel_message", _cancel_message, ("q:second", "relayed:db", "kept:db")
