@@ -1,4 +1,4 @@
-"""The tasks in `release-bed942f6.json`. Their names are stored there, so don't rename them."""
+"""The tasks of bed942f6 and later releases. Their names are stored, so don't rename them."""
 
 from __future__ import annotations
 

@@ -3,8 +3,8 @@
 `store_rows.py` (commit ce9bbe3), `store_records.py` (commit 1a460bf0), `store_kept.py` and
 `store_recovery.py` (commit 10a58a04), `store_controls.py` (commit 6ef0ffe8), `store_tasks.py`
 (commit f01d80dd), `store_links.py` (commit f5100a06), `store_types.py` (commit 405f494b),
-`store_outcomes.py` (commit fad6cfcc) and `store_endings.py` (commit bed942f6) generated the data
-and describe each group.
+`store_outcomes.py` (commit fad6cfcc), `store_endings.py` (commit bed942f6) and `store_order.py`
+(commit 8995a7f8) generated the data and describe each group.
 """
 
 from __future__ import annotations
@@ -126,6 +126,10 @@ from_fad6cfcc = pytest.mark.parametrize(
 FILE_BED942F6 = Path(__file__).with_name("release-bed942f6.json")
 from_bed942f6 = pytest.mark.parametrize(
     ("migration", "file"), [pytest.param("0007_inbox_endings", FILE_BED942F6, id="bed942f6")]
+)
+FILE_8995A7F8 = Path(__file__).with_name("release-8995a7f8.json")
+from_8995a7f8 = pytest.mark.parametrize(
+    ("migration", "file"), [pytest.param("0007_inbox_endings", FILE_8995A7F8, id="8995a7f8")]
 )
 
 Handled = dict[str, list[Any]]
@@ -950,3 +954,31 @@ def test_pickled_task_of_bed942f6_can_be_loaded() -> None:
     task = pickle.loads(stored.encode("latin-1"))
 
     assert (task.func, task.priority, task.once) == (accounts.debit.func, 5, True)
+
+
+@from_8995a7f8
+@pytest.mark.parametrize("is_flushed", [False, True])
+@pytest.mark.usefixtures("migrated")
+def test_redriven_messages_keep_their_original_order(
+    default_client: redis.Redis, *, is_flushed: bool
+) -> None:
+    call_command("group_queues", "kept-rows", "adopt", "--yes", stdout=io.StringIO())
+    assert get_queue().redrive() == 2
+    if is_flushed:
+        default_client.flushdb()
+        TableRelay("default", "default", "relay", get_transport()).poll(leader_only=False)
+
+    assert [message.payload for message in get_queue().peek("steps").messages] == [1, 2, 3, 4]
+
+
+@from_8995a7f8
+@pytest.mark.usefixtures("migrated")
+def test_inbox_remembers_merges_and_cancellations(ids: dict[str, str]) -> None:
+    get_queue().pause("steps")
+    assert not cancel(ids["survivor"])
+
+    run_until_empty(raise_errors=False)
+
+    assert shop.calls == ["a"]
+    assert accounts.debit.get_result(ids["superseded"]).status == "SUCCESSFUL"
+    assert accounts.debit.get_result(ids["cancelled"]).errors[-1].exception_class is TaskCancelled

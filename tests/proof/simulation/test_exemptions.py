@@ -99,7 +99,7 @@ def _undone_control(back_to=9, claimed_at=16, restored_at=(), resume_at=12):
 
 
 @case("removal lost before it was saved", {"lost_at": 11.9}, {"lost_at": 14.1}, {"is_set": True})
-def _late_save(lost_at=13, is_set=False):
+def _late_save(lost_at=13, *, is_set=False):
     control = pause(12, is_set=is_set, is_final=True)
     control.saved_at = 14
     return history(control, Loss(lost_at, None))
