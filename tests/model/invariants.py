@@ -39,6 +39,7 @@ EXPIRING_PREFIXES = (
     "windows:",
     "stats:",
     "task:",
+    "links",
     "tasks",
     "tat:",
     "turn:",
