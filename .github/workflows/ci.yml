@@ -34,7 +34,7 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
       - run: .ci/run ${{ matrix.step }}
-      - if: failure()
+      - if: failure() || cancelled() # A timeout cancels the job.
         uses: ./.github/actions/evidence
         with:
           name: ${{ matrix.step }}

@@ -42,12 +42,12 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
       - run: make test-all
-      - if: failure()
+      - if: failure() || cancelled() # A timeout cancels the job.
         uses: ./.github/actions/evidence
         with:
           name: test-all
 
-  simulation:
+  searches:
     name: ${{ matrix.name }}
     strategy:
       fail-fast: false
@@ -60,6 +60,10 @@ jobs:
             command: make simulate SMALL_WORLD=all
           - name: mutants
             command: make simulate-mutants SEED=${{ github.run_number }} COUNT=100
+          - name: commits
+            command: make commits SEED=${{ github.run_number }} SECONDS=600 DURABLE=1 LOSSES=1
+          - name: soak
+            command: make soak SEED=${{ github.run_number }} SECONDS=600
     runs-on: ubuntu-latest
     timeout-minutes: 360
     container:
@@ -71,7 +75,7 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
       - run: ${{ matrix.command }}
-      - if: failure()
+      - if: failure() || cancelled() # A timeout cancels the job.
         uses: ./.github/actions/evidence
         with:
           name: ${{ matrix.name }}
@@ -89,6 +93,10 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
       - run: make prereleases
+      - if: failure() || cancelled() # A timeout cancels the job.
+        uses: ./.github/actions/evidence
+        with:
+          name: prereleases
 
   clients:
     runs-on: ubuntu-latest
@@ -103,3 +111,7 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
       - run: make clients
+      - if: failure() || cancelled() # A timeout cancels the job.
+        uses: ./.github/actions/evidence
+        with:
+          name: clients
