@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import hashlib
-import re
 import textwrap
 import time
 from collections import Counter
 from pathlib import Path
 
 from proof.simulation.exemptions import EXEMPTIONS
+from proof.simulation.saved_plans import to_file_name
 from proof.simulation.shrinking import shrink
 from proof.simulation.simulator import Outcome, Simulator
 from proof.simulation.steps import Plan
@@ -101,7 +101,7 @@ class Campaign:
         outcome = self.simulator.run(plan, is_traced=True)
         comments = "\n".join([label, *map(str, outcome.verdict.violations)])
         folder.mkdir(parents=True, exist_ok=True)
-        path = folder / f"{re.sub(r'[^a-z0-9]+', '-', label.lower()).strip('-')}.plan"
+        path = folder / f"{to_file_name(label)}.plan"
         path.write_text(f"{textwrap.indent(comments, '# ')}\n{plan}")
         trace_path = path.with_suffix(".trace")
         trace_path.write_text("".join(f"{line}\n" for line in outcome.trace))

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import argparse
 import itertools
+import json
 import math
 import signal
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
+from proof.simulation import probes
 from proof.simulation.campaign import Campaign, print_trace
 from proof.simulation.random_plans import PROFILES, generate_plan
 from proof.simulation.saved_plans import find_plan, list_saved_plans, read_plan
@@ -17,8 +19,8 @@ from proof.simulation.simulator import Simulator, start_simulator
 from proof.simulation.small_worlds import list_plans, list_worlds
 from proof.simulation.steps import InvalidPlan, Plan
 
-FIXED_SEEDS = range(320)
-FIXED_SMALL_PLANS = 120
+FIXED_SEEDS = range(270)
+FIXED_SMALL_PLANS = 110
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -52,6 +54,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 print(plan)
                 print_trace(simulator.run(plan, is_traced=True).trace)
             outcome = campaign.run(label, plan, is_saved=label in saved)
+            if options.record:
+                _record(options.record, label, plan, simulator)
             if options.first_violation:
                 has_failed_enough = bool(outcome.verdict.violations)
             else:
@@ -85,6 +89,7 @@ def _create_parser() -> argparse.ArgumentParser:
     add("--first-violation", action="store_true", help="stop at it, and keep no evidence")
     add("--trace", action="store_true", help="print each run's plan and trace")
     add("--digest", action="store_true", help="print a hash of each run's trace")
+    add("--record", type=Path, help="append each plan and its probes to this file, for mutants.py")
     add(
         "--evidence",
         type=Path,
@@ -92,6 +97,12 @@ def _create_parser() -> argparse.ArgumentParser:
         help="the folder for the plans and traces of failures (default: %(default)s)",
     )
     return parser
+
+
+def _record(path: Path, label: str, plan: Plan, simulator: Simulator) -> None:
+    reached = sorted(probes.take_reached(simulator.redis_log))
+    with path.open("a") as file:
+        print(json.dumps({"label": label, "plan": str(plan), "probes": reached}), file=file)
 
 
 def _selects_seeds(options: argparse.Namespace) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import json
 from collections.abc import Callable, Set
 from typing import Any, NamedTuple, Protocol
 
@@ -22,6 +23,8 @@ TABLES = {
     "effect": "effect",
 }
 """By the short names that sites use."""
+NAME = "db"
+"""The name by which Redis knows the database."""
 WAL_DELAY_SECONDS = 0.6
 """How long an asynchronous commit can stay unflushed: three times `wal_writer_delay`."""
 RUNS_PER_VACUUM = 25
@@ -88,10 +91,26 @@ class Database:
         """Read committed rows, without being an event of the run."""
         return self._admin.execute(query).fetchall()
 
+    def select_cached(self, query: str) -> list[Any]:
+        """Like `select`, but reuse the result until the next write."""
+        key = query, ""
+        if key not in self.cache:
+            rows = self.select(query)
+            self.cache[key] = CachedResult(Result(rows, len(rows)), frozenset(TABLES))
+        return self.cache[key].result.rows
+
     def list_message_ids(self) -> set[str]:
         """Return the ids that have a pending or a kept row."""
         parts = [f"SELECT message_id FROM {TABLES[name]}" for name in ("outgoing", "kept")]
         return {message_id for (message_id,) in self.select(" UNION ".join(parts))}
+
+    def replace_provenance(self) -> bool:
+        """Make the rows belong to another database and Redis. Return whether any had one."""
+        self.cache.clear()
+        self._admin.execute(f"UPDATE {TABLES['checkpoint']} SET tokens = '{{}}'")
+        provenance = json.dumps({"redis": "other", "database": "other"})
+        query = f"UPDATE {TABLES['state']} SET value = %s WHERE name = 'O'"
+        return self._admin.execute(query, [provenance]).rowcount > 0
 
     def disconnect(self, matches: Callable[[Actor], bool]) -> None:
         """Break the connections of some actors."""

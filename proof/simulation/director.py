@@ -11,6 +11,7 @@ from django.conf import settings  # noqa: TID251 - the simulated project's own s
 from groupqueue import get_queue
 from groupqueue.exceptions import GroupQueueError
 from proof.simulation import controls, steps
+from proof.simulation.auditor import Auditor
 from proof.simulation.history import NEVER
 from proof.simulation.operators import PAUSED_TOPIC, Operator, reshard
 from proof.simulation.scheduler import Process
@@ -41,6 +42,7 @@ class Director:
         self._web_processes: dict[int, Process] = {}
         self._restarts = 0
         self._traps: list[ArmedTrap] = []
+        self._auditor = Auditor(world)
         world.on_kill = self._replace_process
 
     def run(self) -> None:
@@ -51,6 +53,7 @@ class Director:
         for world.step, step in enumerate(self._plan.steps):
             world.note(f"--- {format_step(step)}")
             self._play(step)
+            self._auditor.audit()
         world.step = len(self._plan.steps)
         self._end_faults()
         self._watch_controls()
@@ -87,7 +90,7 @@ class Director:
                 self._inject(step)
                 world.record_disturbance(since=began_at)
 
-    def _inject(self, step: steps.Fault) -> None:
+    def _inject(self, step: steps.Fault) -> None:  # noqa: PLR0912 - a case for each fault
         world = self._world
         match step:
             case steps.Flush():
@@ -112,6 +115,9 @@ class Director:
                     world.counts["crash with undone commits"] += 1
             case steps.Jump():
                 self._scheduler.now += step.seconds
+            case steps.Rewind():
+                for shard in world.shards:
+                    shard.lag_seconds += step.seconds
 
     def _start_worker(self, name: str, index: int, delay_seconds: float) -> None:
         process = Process(name, index)
@@ -196,6 +202,7 @@ class Director:
         world.history.repaired_at = self._scheduler.tick()
         deadline = self._scheduler.now + MAX_DRAIN_SECONDS
         while True:
+            self._auditor.audit()
             with contextlib.suppress(GroupQueueError):
                 self._unblock()
             self._scheduler.sleep(POLL_SECONDS)

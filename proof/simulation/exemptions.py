@@ -67,11 +67,15 @@ def _is_action_undone(history: History, violation: Violation) -> bool:
     " action.",
 )
 def _is_lost_before_commit(history: History, violation: Violation) -> bool:
-    """The loss falls between the action and the end of its transaction."""
+    """The loss falls between the action and the end of its transaction, and so does a restore.
+
+    An action that is repeated at the commit is only undone in the cases that the manual lists.
+    """
     return any(
-        action.is_atomic and action.kind != "cancel" and _overlaps(loss, action)
-        for _message, _run, action in _list_returns(history, violation)
-        for loss in history.losses
+        _has_failed_hook(history, action) or _is_restored_for_good(history, message, action)
+        for message, _run, action in _list_returns(history, violation)
+        if action.is_atomic and action.kind != "cancel"
+        if any(_overlaps(loss, action) for loss in history.losses)
     )
 
 
@@ -100,7 +104,7 @@ def _is_interrupted(history: History, violation: Violation) -> bool:
 def _is_sent_after_removal(history: History, violation: Violation) -> bool:
     """The order is: the row is read, the action, the loss, the send, the claim."""
     return any(
-        send.read_at < action.returned_at
+        send.read_at < min(action.returned_at, loss.ended_at)
         and action.began_at < loss.ended_at
         and loss.at < send.at < run.claimed_at
         for message, run, action in _list_returns(history, violation)
@@ -338,6 +342,24 @@ def _may_lack(loss: Loss, began_at: float, ended_at: float) -> bool:
 
 def _overlaps(loss: Loss, action: Action) -> bool:
     return action.began_at < loss.ended_at and loss.at < action.returned_at
+
+
+def _has_failed_hook(history: History, action: Action) -> bool:
+    return any(action.began_at < at < action.returned_at for at in history.hook_failed_at)
+
+
+def _is_restored_for_good(history: History, message: Message, action: Action) -> bool:
+    """Return whether a message was restored from before an action that no commit hook repeats."""
+    sends = [s for s in message.sends if s.read_at < action.returned_at and action.began_at < s.at]
+    if action.kind not in ("unschedule", "reschedule") or not sends:
+        return bool(sends)
+    changes = [
+        other
+        for other in history.actions
+        if other.kind == "reschedule" and other is not action and message.name in other.targets
+    ]
+    was_due = min([message.due_at, *(other.due_at for other in changes)]) < action.returned_at
+    return was_due or any(action.began_at < other.last_call_at for other in changes)
 
 
 def _has_stalled_send(history: History, message: Message, run: Run) -> bool:

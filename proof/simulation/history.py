@@ -47,6 +47,7 @@ class Message:
     """The `run_after` of a delayed task."""
     committed_at: float = NEVER
     declined_at: float = NEVER
+    """When a worker reported that it was declined, or had stopped after a cancellation."""
     superseded_at: float = NEVER
     """Only recorded for a task with `once`."""
     deleted_at: float = NEVER
@@ -71,6 +72,8 @@ class Message:
     def precedes(self, other: Message) -> bool:
         """Return whether the queue must deliver this message before another."""
         if not self.group or self.group != other.group or self.due_at or other.due_at:
+            return False
+        if "abandoning" in (self.task, other.task):  # Its dead letters give up their places.
             return False
         if self.transaction == other.transaction:
             return self.enqueued_at < other.enqueued_at
@@ -158,12 +161,16 @@ class History:
     disturbances: list[Disturbance] = field(default_factory=list)
     loss_detected_at: list[float] = field(default_factory=list)
     """The times at which a worker has reported a loss."""
+    hook_failed_at: list[float] = field(default_factory=list)
+    """The times at which Django has logged the error of an `on_commit()` function."""
     retention: float = NEVER
     """INBOX_RETENTION."""
     repaired_at: float = NEVER
     """When the operator began to resume all groups and to redrive all dead letters."""
     dead_letter_reasons: set[str] = field(default_factory=set)
     """The reasons of the dead letters that the operator has found."""
+    inconsistencies: list[str] = field(default_factory=list)
+    """What the auditor has found in the stores."""
     leftovers: list[str] = field(default_factory=list)
     """What remained in the database or in Redis, although the queue had time to drain."""
     errors: list[str] = field(default_factory=list)

@@ -1,13 +1,14 @@
 """Show that the simulator can fail, by running it on broken copies of the package.
 
-By default, random mutants of the durable protocol are each given the same runs. With --reverts, the
-fix of each saved plan is undone instead, and that plan must find the fault.
+By default, each random mutant of the durable protocol is given those of CI's runs that execute its
+statement. With --reverts, each saved plan's fix is undone instead, and that plan must fail.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
+import json
 import os
 import re
 import shlex
@@ -16,11 +17,21 @@ import sys
 import tempfile
 import time
 import tomllib
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from proof.mutate import TIMEOUT_FACTOR, TIMEOUT_MARGIN_SECONDS, copy_checkout, rewrite, sample
+from proof.mutate import (
+    TIMEOUT_FACTOR,
+    TIMEOUT_MARGIN_SECONDS,
+    Mutant,
+    copy_checkout,
+    rewrite,
+    sample,
+)
+from proof.simulation.probes import add_probes
+from proof.simulation.saved_plans import to_file_name
 
 ROOT = Path(__file__).parents[2]
 REVERTS = Path(__file__).with_name("reverts.toml")
@@ -110,25 +121,65 @@ def check_reverts(copy: Path, names: Sequence[str], search: Sequence[str]) -> in
     return unnoticed
 
 
+def record_runs(
+    copy: Path, mutants: Sequence[Mutant], search: Sequence[str]
+) -> tuple[str, list[list[Path]]]:
+    """Run the search with a probe for each mutant. Return any failure, and each mutant's plans."""
+    record = copy.parent / "runs.jsonl"
+    probed: set[int] = set()
+    with contextlib.ExitStack() as stack:
+        for name in {mutant.path for mutant in mutants}:
+            source = (copy / name).read_bytes()
+            lines = {
+                number: source.count(b"\n", 0, mutant.start) + 1
+                for number, mutant in enumerate(mutants)
+                if mutant.path == name
+            }
+            text, added = add_probes(name, source.decode(), lines)
+            probed |= added
+            stack.enter_context(rewrite(copy / name, text.encode()))
+        if failure := find_failure(copy, [*search, f"--record={record}"]):
+            return failure, []
+
+    plans: list[list[Path]] = [[] for _ in mutants]
+    for index, line in enumerate(record.read_text().splitlines()):
+        run = json.loads(line)
+        path = copy.parent / f"{index}-{to_file_name(run['label'])}.plan"
+        path.write_text(run["plan"])
+        for number, own_plans in enumerate(plans):
+            if number in run["probes"] or number not in probed:
+                own_plans.append(path)
+    return "", plans
+
+
 def check_mutants(copy: Path, options: argparse.Namespace, search: Sequence[str]) -> int:
     """Print the result for each mutant. Return 1 if the runs fail without one, or else 0."""
+    mutants = sample(copy, options.seed, options.count, options.within)
     started_at = time.monotonic()
-    if failure := find_failure(copy, search):
+    failure, plans = record_runs(copy, mutants, search)
+    if failure:
         print(f"The simulation fails without any mutant: {failure}")
         return 1
     seconds = TIMEOUT_MARGIN_SECONDS + TIMEOUT_FACTOR * (time.monotonic() - started_at)
-    mutants = sample(copy, options.seed, options.count, options.within)
-    killed = 0
-    for mutant in mutants:
+    kills = Counter[str]()  # By the name of the plan.
+    for mutant, own_plans in zip(mutants, plans, strict=True):
         path = copy / mutant.path
         source = path.read_bytes()
-        with rewrite(path, mutant.apply(source)):
-            failure = find_failure(copy, search, seconds)
-        killed += bool(failure)
         description = mutant.describe(source)
-        result = f"killed    {description}  ({failure})" if failure else f"SURVIVED  {description}"
-        print(result, flush=True)
-    print(f"{killed} of {len(mutants)} mutants were killed")
+        if not own_plans:
+            print(f"UNREACHED {description}", flush=True)
+            continue
+        own_plans.sort(key=lambda plan: -kills[plan.stem])
+        with rewrite(path, mutant.apply(source)):
+            failure = find_failure(copy, [f"--plan={plan}" for plan in own_plans], seconds)
+        if failure:
+            kills[failure.partition(":")[0]] += 1
+            print(f"killed    {description}  ({failure})", flush=True)
+        else:
+            print(f"SURVIVED  {description}  ({len(own_plans)} runs)", flush=True)
+    print(
+        f"{kills.total()} of {len(mutants)} mutants were killed; no run reaches {plans.count([])}"
+    )
     return 0
 
 

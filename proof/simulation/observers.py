@@ -31,7 +31,7 @@ def record_sends(
 
 
 def record_fetch(world: World, process: Process, arguments: Sequence[str], reply: Any) -> None:
-    """Record the leases that a worker has claimed, and the calls that it has declined."""
+    """Record the leases that a worker has claimed, and the calls that it has ended for good."""
     now = world.scheduler.now
     if isinstance(reply, list):
         _settled, leases, *_ = reply
@@ -41,6 +41,10 @@ def record_fetch(world: World, process: Process, arguments: Sequence[str], reply
         if argument.startswith("decline "):  # The settlement's next id is that of its message.
             following = (world.find_messages(later) for later in arguments[index:])
             [message] = next(filter(None, following))
+            message.declined_at = min(message.declined_at, now)
+        elif argument == "0 cancel":  # A release has this delay and note after its id.
+            preceding = (world.find_messages(earlier) for earlier in reversed(arguments[:index]))
+            [message] = next(filter(None, preceding))
             message.declined_at = min(message.declined_at, now)
 
 

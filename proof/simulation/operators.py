@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
+from dataclasses import replace
 
 from django.db import Error, transaction
 
@@ -11,6 +12,8 @@ from groupqueue import DeadLetterFilter, get_queue
 from groupqueue.core.operations.resharding import Resharding
 from groupqueue.core.rate_limits import parse_rate
 from groupqueue.exceptions import GroupQueueError
+from groupqueue.outbox.durable import provenances
+from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.tasks import cancel
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.flows import perform_flow
@@ -72,7 +75,7 @@ class Operator:
             self._act(lambda id=head.id: self._queue.skip(group, id) == "ok", targets=targets)  # type: ignore[misc]
 
     def _redrive(self) -> None:
-        self._act(lambda: self._queue.redrive() > 0, targets=[])
+        self._act(lambda: self._queue.redrive(to_tail=bool(self._step.value)) > 0, targets=[])
 
     def _drop(self) -> None:
         for letter in self._queue.dead_letters().letters[:1]:
@@ -121,6 +124,22 @@ class Operator:
     def _reshard(self) -> None:
         self._world.shard_count = self._step.value
         self._act(lambda: reshard(self._step.value, allow_previous=True), targets=[])
+
+    def _load(self) -> None:
+        """Turn the database into another environment's dump, so that nothing may be restored."""
+        world = self._world
+        inherited = world.find_messages(" ".join(world.database.list_message_ids()))
+        self._act(world.database.replace_provenance, targets=inherited)
+        for subject in [control.subject for control in world.history.controls]:
+            self._step = replace(self._step, subject=subject)
+            removal = self._add_control(is_set=False)
+            removal.returned_at = removal.saved_at = world.scheduler.tick()
+
+    def _discard(self) -> None:
+        """Do what `group_queues kept-rows discard` does."""
+        rows = KeptRows(self._queue.name, "default")
+        if inherited := self._queue.run(provenances.find_discardable(rows, is_all=False)):
+            provenances.discard(rows, inherited)
 
     def _act(
         self,

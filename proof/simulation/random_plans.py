@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple, TypeVar, cast
 
@@ -73,6 +74,7 @@ WORK = {
     "cancel": Work("operator", "cancel", "cancel_message,cancel_message,changes,mark,*,*"),
     "remove": Work("operator", "skip,redrive,purge,purge,drop", "changes,mark,purge,*,*,*"),
     "schedule": Work("operator", "unschedule,reschedule", "cancel,reschedule,changes,*,*"),
+    "commit": Work("operator", "unschedule,reschedule,reschedule", "COMMIT"),
     "prune": Work(
         "relay", "jump", "SELECT inbox,SELECT fence,scan_stored,DELETE inbox,DELETE fence"
     ),
@@ -95,7 +97,7 @@ class Profile(NamedTuple):
 _COMMON = {"kill": 0.4, "jump": 0.3, "stall": 1, "crash": 0.5}
 PROFILES = {
     "order": Profile(
-        {"enqueue": 6, "loss": 3, "retry": 0.5, **_COMMON},
+        {"enqueue": 6, "loss": 3, "retry": 0.5, "rewind": 1.5, **_COMMON},
         "send send resend resend restore restore journal run run",
         "once once plain",
         "ok ok ok slow flaky broken broken declines chains",
@@ -134,17 +136,25 @@ PROFILES = {
     "delays": Profile(
         {"enqueue": 3, "delay": 3, "loss": 3, "unschedule": 1.5, "reschedule": 2, "cancel": 0.7}
         | _COMMON,
-        "send resend restore journal schedule schedule",
-        "once plain",
+        "send resend restore journal schedule schedule commit commit",
+        "once plain timed",
         "ok ok slow broken",
         "publish_with restore cancel reschedule changes",
     ),
     "unordered": Profile(
-        {"enqueue": 6, "loss": 3, "cancel": 1, "redrive": 1, **_COMMON},
+        {"enqueue": 6, "loss": 3, "cancel": 1, "rewind": 1.5, **_COMMON},
         "send send resend resend restore journal run cancel",
         "ungrouped limited",
         "ok ok slow flaky broken chains",
         "publish_with publish_with restore check_kept fetch changes",
+    ),
+    "letters": Profile(
+        {"enqueue": 4, "skip": 3, "redrive": 3, "loss": 1, "delay": 1.5, "reschedule": 1}
+        | {"drop": 0.5, "crash": 0.3, "stall": 1},
+        "send journal journal remove remove",
+        "abandoning abandoning timed",
+        "ok broken broken broken",
+        "publish_with restore skip redrive changes",
     ),
     "pruning": Profile(
         {"enqueue": 4, "loss": 3, "jump": 3, "stall": 2, "kill": 0.5},
@@ -160,11 +170,12 @@ PROFILES = {
             "reshard": 2,
             "pause": 1,
             "resume": 0.5,
-            "skip": 0.5,
+            "skip": 1,
+            "delay": 1,
             **_COMMON,
         },
         "send resend restore reshard reshard reshard",
-        "once",
+        "once once timed",
         "ok slow broken broken",
         "publish_with restore unpack pack",
     ),
@@ -211,7 +222,7 @@ class _Generator:
             [
                 "hold freeze",
                 "hold hold freeze freeze kill lose_reply deliver_late",
-                "hold freeze kill refuse lose_reply deliver_late",
+                "hold freeze kill refuse refuse_all lose_reply deliver_late",
             ]
         ).split()
         self._gaps = rng.choice([[0, 0.01, 0.05, 0.3, 1.2], [0.01, 0.05, 1.2, 1.2, 4.5]])
@@ -232,8 +243,12 @@ class _Generator:
             needs_message = not self._names and self._weights.get("enqueue", 0) >= 2
             self._add_event("enqueue" if needs_message else "")
         work = WORK[self._pick(self._profile.work.split())]
+        if work.role == "operator" and "schedule" in work.causes and not self._delayed:
+            self._add_event("delay")
         self._steps.append(self._choose_trap(name, work))
         self._add_event(self._pick(work.causes.split(",")), may_wait=False)
+        if work is WORK["commit"] and isinstance(self._steps[-1], steps.Operate):
+            self._steps[-1] = replace(self._steps[-1], transaction="commit")
         self._steps.append(steps.Reach(name, 1.5 if work.role == "relay" else 0.5))
         for _ in range(self._pick([0, 0, 1, 1, 2, 3])):
             self._add_event()
@@ -286,6 +301,8 @@ class _Generator:
                 return steps.Crash()
             case "jump":
                 return steps.Jump(self._pick([6, 31, 61]))
+            case "rewind":
+                return steps.Rewind(self._pick([0.1, 2]))
             case "stall":
                 name = f"s{len(self._steps)}"
                 self._releases[name] = self._rng.randint(1, 4)
@@ -329,6 +346,8 @@ class _Generator:
             is_back = self._shard_count != self._setup.shards
             self._shard_count = self._setup.shards if is_back else other
             return operate(value=self._shard_count)
+        if action == "redrive" and self._task == "abandoning":  # No other task may lose its place.
+            return operate(value=self._pick([0, 0, 1]))
         subjects = self._controls if action in ("pause", "resume") else self._groups
         subject = "" if action in ("redrive", "drop") else self._pick(subjects)
         return operate(subject)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 from proof.simulation.steps import InvalidPlan, Plan, parse_plan
@@ -18,6 +19,11 @@ def find_plan(name: str) -> Path:
     """Return the file of a saved plan's name, or else take the name for a path."""
     saved = FOLDER / f"{name}.plan"
     return saved if saved.is_file() else Path(name)
+
+
+def to_file_name(label: str) -> str:
+    """Return a name for the files of a run, without their suffix."""
+    return re.sub(r"[^a-z0-9]+", "-", label.lower()).strip("-")
 
 
 def read_plan(path: Path) -> Plan:

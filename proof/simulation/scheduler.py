@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import heapq
 import itertools
 import math
 import random
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from greenlet import GreenletExit, getcurrent, greenlet
@@ -27,10 +28,12 @@ class Livelock(Exception):
 class Process:
     """A group of actors that share variables, and are killed or frozen together."""
 
-    def __init__(self, name: str, index: int = 0) -> None:
+    def __init__(self, name: str, index: int = 0, *, is_auditor: bool = False) -> None:
         self.name = name
         self.index = index
         """Decides which primary the process uses in a split brain."""
+        self.is_auditor = is_auditor
+        """Whether it uses the shards' spare servers, and its calls aren't events of the run."""
         self.is_dead = False
         self.variables: list[Any] = []
         """See `seams.variables`."""
@@ -113,6 +116,19 @@ class Scheduler:
             for actor in list(self.actors):
                 self._on_switch(actor)
                 actor.throw()
+
+    @contextlib.contextmanager
+    def impersonate(self, process: Process) -> Iterator[None]:
+        """Run a block as a part of another process. The block takes no time, and mustn't wait."""
+        actor = get_actor()
+        own, began_at = actor.process, self.now
+        actor.process = process
+        self._on_switch(actor)
+        try:
+            yield
+        finally:
+            actor.process, self.now = own, began_at
+            self._on_switch(actor)
 
     def tick(self) -> float:
         """Return a time that is later than that of all earlier events."""

@@ -36,8 +36,11 @@ POSTGRESQL_SETTINGS = (
     "min_wal_size=32MB",
     "TimeZone=UTC",
 )
-# Redis would otherwise expire keys and resize tables at moments that depend on the real time.
-REDIS_OPTIONS = ("--activerehashing", "no", "--hz", "1", "--hash-max-listpack-value", "99999")
+REDIS_OPTIONS = (
+    *("--appendonly", "no"),
+    # Redis would otherwise expire keys and resize tables at moments that depend on the real time.
+    *("--activerehashing", "no", "--hz", "1", "--hash-max-listpack-value", "99999"),
+)
 
 Command = Sequence[str | bytes | int]
 _pack: Callable[[Command], bytes] = hiredis.pack_command  # type: ignore[assignment]
@@ -46,7 +49,8 @@ _pack: Callable[[Command], bytes] = hiredis.pack_command  # type: ignore[assignm
 class RedisConnection:
     """A connection that sets the server's clock before each command."""
 
-    def __init__(self, path: Path, clock: mmap.mmap) -> None:
+    def __init__(self, path: Path, clock: mmap.mmap, log_path: Path) -> None:
+        self.log_path = log_path
         self._clock = clock
         self._socket = socket.socket(socket.AF_UNIX)
         self._socket.connect(str(path))
@@ -144,7 +148,7 @@ def _start_redis(stack: contextlib.ExitStack, folder: Path, build: Path) -> Redi
     with mock.patch.dict(os.environ, LD_PRELOAD=str(library), SIMULATED_CLOCK=str(clock_path)):
         server = Server("redis", program, folder, free_port(), options)
     stack.callback(server.kill)
-    connection = RedisConnection(path, clock)
+    connection = RedisConnection(path, clock, server.log_path)
     stack.callback(connection.close)
     connection.call(0, 0, ["DEBUG", "SET-ACTIVE-EXPIRE", 0])
     seconds, _microseconds = connection.call(0, 1, ["TIME"])

@@ -6,6 +6,7 @@ earlier state, it's emptied and given the start of its log again, at the origina
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from proof.simulation.history import History, Loss
@@ -18,6 +19,8 @@ MAX_SHARDS = 3
 
 class LoggedCall(NamedTuple):
     at: float
+    server_at: float
+    """The same moment on the server's clock."""
     site: str
     command: Command
 
@@ -25,29 +28,36 @@ class LoggedCall(NamedTuple):
 class Primary:
     """One server of a shard."""
 
-    def __init__(self, redis: RedisConnection, scheduler: Scheduler, database: int) -> None:
+    def __init__(
+        self,
+        redis: RedisConnection,
+        scheduler: Scheduler,
+        database: int,
+        get_time: Callable[[], float],
+    ) -> None:
         self.log: list[LoggedCall] = []
         self.may_have_wakeup = False
         """False while the list of wake-up signals is known to be empty."""
         self._redis = redis
         self._scheduler = scheduler
         self._database = database
+        self._get_time = get_time
 
     def call(self, site: str, command: Command) -> Any:
         """Run and log a command."""
-        now = self._scheduler.tick()
-        self.log.append(LoggedCall(now, site, command))
-        return self._redis.call(self._database, now, command)
+        call = LoggedCall(self._scheduler.tick(), self._get_time(), site, command)
+        self.log.append(call)
+        return self._redis.call(self._database, call.server_at, command)
 
     def read(self, *command: str | bytes | int) -> Any:
         """Run a command that changes nothing."""
-        return self._redis.call(self._database, self._scheduler.now, command)
+        return self._redis.call(self._database, self._get_time(), command)
 
     def load(self, log: list[LoggedCall]) -> None:
         """Replace the data with the result of these calls."""
-        self._redis.call(self._database, self._scheduler.now, ["FLUSHDB"])
+        self._redis.call(self._database, self._get_time(), ["FLUSHDB"])
         for call in log:
-            self._redis.call(self._database, call.at, call.command)
+            self._redis.call(self._database, call.server_at, call.command)
         self.log = log
         self.may_have_wakeup = True
 
@@ -59,14 +69,27 @@ class Shard:
         self, number: int, redis: RedisConnection, scheduler: Scheduler, history: History
     ) -> None:
         self.prefix = f"gq:{{default:{number}}}"
-        self.primary = Primary(redis, scheduler, 2 * number)
+        self.primary, self._replica, self.spare = (
+            Primary(redis, scheduler, 3 * number + offset, self.get_time) for offset in range(3)
+        )
+        """Only the auditor uses the spare server."""
         self.listeners: list[Actor] = []
         """The actors that are waiting for a wake-up signal."""
-        self._replica = Primary(redis, scheduler, 2 * number + 1)
+        self.lag_seconds = 0.0
+        """How far the servers' clock has been set back."""
         self._scheduler = scheduler
         self._history = history
         self._split: Split | None = None
         self._split_loss = Loss(0)
+
+    @property
+    def primaries(self) -> list[Primary]:
+        """The servers that are in use."""
+        return [self.primary, self._replica] if self._split else [self.primary]
+
+    def get_time(self) -> float:
+        """Return the time on the servers' clock."""
+        return self._scheduler.now - self.lag_seconds
 
     def get_primary(self, process: Process) -> Primary:
         """Return the server that a process uses."""

@@ -11,6 +11,7 @@ import random
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import django
@@ -20,6 +21,7 @@ from django.db import connections
 
 from groupqueue import registry
 from groupqueue.exceptions import ServerRefused
+from proof.simulation import database
 from proof.simulation.checker import Verdict, check
 from proof.simulation.scheduler import Livelock, Process
 from proof.simulation.servers import Servers, start_servers
@@ -113,6 +115,11 @@ class Simulator:
             trace=world.trace.format(messages) if world.trace else [],
         )
 
+    @property
+    def redis_log(self) -> Path:
+        """The file to which scripts can log."""
+        return self._servers.redis.log_path
+
     def _reset(self, world: World) -> None:
         self._run_count += 1
         if self._run_count % RUNS_PER_COLLECTION == 0:
@@ -136,6 +143,9 @@ class _LogWatcher(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         world = World.current
+        if record.name == "django.db.backends.base":
+            world.note(f"log: {record.getMessage()}")
+            world.history.hook_failed_at.append(world.scheduler.now)
         if world.scheduler.is_over or not record.name.startswith("groupqueue"):
             return
         if world.trace is not None:
@@ -167,9 +177,9 @@ def _set_up_project(servers: Servers) -> None:
     django.setup()
     call_command("migrate", verbosity=0)
     servers.postgresql.execute(
-        "CREATE TABLE effect (id serial, name text);"
+        "CREATE TABLE effect (id serial, name text);"  # noqa: S608
         " DELETE FROM groupqueue_outbox_databasename;"
-        " INSERT INTO groupqueue_outbox_databasename VALUES (1, 'db')"
+        f" INSERT INTO groupqueue_outbox_databasename VALUES (1, '{database.NAME}')"
     )
     from proof.simulation.seams.postgresql import base  # noqa: PLC0415 - needs the settings
 

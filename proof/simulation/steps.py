@@ -15,12 +15,14 @@ from dataclasses import dataclass, fields
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 Role = Literal["sender", "worker", "renewer", "relay", "operator"]
-TaskName = Literal["once", "plain", "merge", "merge_once", "ungrouped", "limited"]
+TaskName = Literal[
+    "once", "plain", "merge", "merge_once", "ungrouped", "limited", "timed", "abandoning",
+]  # fmt: skip
 Behaviour = Literal["ok", "slow", "flaky", "broken", "declines", "chains"]
-Effect = Literal["hold", "freeze", "kill", "refuse", "lose_reply", "deliver_late"]
+Effect = Literal["hold", "freeze", "kill", "refuse", "refuse_all", "lose_reply", "deliver_late"]
 ActionName = Literal[
     "cancel", "unschedule", "reschedule", "purge", "skip", "redrive", "drop", "retry", "pause",
-    "resume", "reshard",
+    "resume", "reshard", "load", "discard",
 ]  # fmt: skip
 
 ANY = "*"
@@ -52,6 +54,8 @@ class Setup:
     """Replaces the product's page sizes, so that a few messages fill several pages."""
     retention: float = 0.0
     """Replaces INBOX_RETENTION."""
+    undurable: int = 0
+    """How many of the workers lack DURABLE. Only for saved plans."""
 
 
 @dataclass(frozen=True)
@@ -74,7 +78,7 @@ class Operate:
     action: ActionName = "cancel"
     subject: str = ""
     value: int = 0
-    """The new delay for `reschedule`, or the number of shards for `reshard`."""
+    """The delay for `reschedule`, the shards for `reshard`, or 1 to `redrive` to the tail."""
     transaction: Literal["none", "commit"] = "none"
     process: int = 0
 
@@ -91,8 +95,9 @@ class Trap:
     """Interfere with one future call. Occurrences are counted from this step.
 
     `hold` suspends the calling thread, and `freeze` its whole process, until a `release` step.
-    `refuse` fails the call, and `lose_reply` fails it after it has run. `deliver_late` fails a call
-    to Redis, which then runs it at the `release` step.
+    `refuse` fails the call, and `lose_reply` fails it after it has run. `refuse_all` also fails the
+    later matching calls, until the `release` step. `deliver_late` fails a call to Redis, which then
+    runs it at that step.
     """
 
     name: str = "t"
@@ -180,7 +185,14 @@ class Jump:
     seconds: float = 31.0
 
 
-Fault = Flush | Rollback | Split | Heal | Kill | Crash | Jump
+@dataclass(frozen=True)
+class Rewind:
+    """Set the clock of Redis back."""
+
+    seconds: float = 1.0
+
+
+Fault = Flush | Rollback | Split | Heal | Kill | Crash | Jump | Rewind
 Step = Enqueue | Operate | Wait | Trap | Reach | Stall | Release | Fault
 
 _KINDS: dict[str, Any] = {kind.__name__.lower(): kind for kind in (Setup, *get_args(Step))}

@@ -59,8 +59,20 @@ def limited(group: str, name: str) -> None:
     _work(group, name)
 
 
+@task(group="{group}", once=True, priority=50, dedup_key="{name}", expires_in="1h")
+def timed(group: str, name: str) -> None:
+    """Have options that a restore must preserve. No call is a duplicate, and none expires."""
+    _work(group, name)
+
+
+@task(group="{group}", once=True, on_exhausted="dead_letter_group")
+def abandoning(group: str, name: str) -> None:
+    _work(group, name)
+
+
 TASKS: dict[str, Any] = {
-    declared.name: declared for declared in (once, plain, merge, merge_once, ungrouped, limited)
+    declared.name: declared
+    for declared in (once, plain, merge, merge_once, ungrouped, limited, timed, abandoning)
 }
 UNORDERED_TASKS = ("ungrouped", "limited")
 

@@ -10,10 +10,11 @@ from proof.simulation.history import NEVER, Action, Control, History, Message, R
 
 Kind = Literal[
     "lost", "twice", "uncommitted", "declined", "overtaken", "superseded", "repeated", "revived",
-    "early", "unpaused", "unsaved", "control lost", "late", "damaged", "stuck", "error",
+    "early", "unpaused", "unsaved", "control lost", "late", "damaged", "inconsistent", "stuck",
+    "error",
 ]  # fmt: skip
 
-REMOVALS = ("cancel", "unschedule", "purge", "drop", "skip")
+REMOVALS = ("cancel", "unschedule", "purge", "drop", "skip", "load")
 DUE_TOLERANCE_SECONDS = 0.002
 """Due times are rounded to milliseconds."""
 MAX_RESTORE_SECONDS = 15.0
@@ -50,6 +51,8 @@ def find_violations(history: History) -> Iterator[Violation]:
         yield from _check_final_state(history, control)
     if "" in history.dead_letter_reasons:
         yield Violation("damaged", "a dead letter has lost its reason")
+    for text in history.inconsistencies:
+        yield Violation("inconsistent", text)
     if history.leftovers:
         yield Violation("stuck", f"the queue still has {', '.join(history.leftovers)}")
     for error in history.errors:
@@ -81,7 +84,7 @@ def _check_effects(message: Message) -> Iterator[Violation]:
     for run in effects[1:] if message.is_once else ():
         yield Violation("twice", f"{name} took effect again", message, run)
     if message.is_once and effects and message.declined_at < NEVER:
-        yield Violation("declined", f"{name} was declined, and also took effect")
+        yield Violation("declined", f"{name} was declined or stopped, and also took effect")
     if message.is_once and effects and message.superseded_at < NEVER:
         yield Violation("superseded", f"{name} was superseded, and also took effect")
     for run in effects:
@@ -145,7 +148,8 @@ def _check_removals(history: History, message: Message) -> Iterator[Violation]:
 
 def _may_be_dead(history: History, message: Message, at: float) -> bool:
     removals = list_removals(history, message)
-    return any(action.kind == "skip" and action.began_at < at for action in removals)
+    is_skipped = any(action.kind == "skip" and action.began_at < at for action in removals)
+    return is_skipped or message.task == "abandoning"
 
 
 def _find_next_redrive(history: History, skip: Action) -> float:

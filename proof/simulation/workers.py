@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from unittest import mock
+
+from django.conf import settings  # noqa: TID251 - the simulated project's own settings
 
 from groupqueue import conf, signals
 from groupqueue.outbox.relay import Relay
@@ -42,7 +45,9 @@ class Worker:
     def _start(self, delay_seconds: float) -> None:
         self._world.scheduler.sleep(delay_seconds)
         worker_id = self.process.name
-        config = conf.get_config(QUEUE)
+        is_durable = self.process.index >= self._world.setup.undurable
+        with mock.patch.dict(settings.GROUPQUEUE[QUEUE], DURABLE=is_durable):
+            config = conf.get_config(QUEUE)  # The process caches it.
         options = WorkerOptions(queues=(QUEUE,), concurrency=self._world.setup.concurrency)
         table = self._table = LeaseTable(concurrency=options.concurrency)
         source = Source(config, shard=0, visibility_seconds=config.visibility_timeout)

@@ -55,9 +55,10 @@ class ArmedTrap:
         return self.matches >= self.step.occurrence
 
     def count(self, role: str, call: Call) -> bool:
-        """Count a call if it matches, and return whether it's the one to interfere with."""
+        """Count a call if it matches, and return whether it's one to interfere with."""
         step = self.step
-        if self.is_reached or role != step.role or step.site not in (ANY, call.site):
+        is_spent = self.is_reached and step.effect != "refuse_all"
+        if is_spent or role != step.role or step.site not in (ANY, call.site):
             return False
         if step.message and not any(step.message in (ANY, sent.name) for sent in call.messages):
             return False
@@ -103,8 +104,10 @@ class World:
 
     def note(self, text: str) -> None:
         """Add an event to the trace, if there is one."""
-        if self.trace is not None and not self.scheduler.is_over:
-            self.trace.add(self.scheduler.now, getattr(getcurrent(), "name", ""), text)
+        actor = getcurrent()
+        is_audit = isinstance(actor, Actor) and actor.process.is_auditor
+        if self.trace is not None and not self.scheduler.is_over and not is_audit:
+            self.trace.add(self.scheduler.now, getattr(actor, "name", ""), text)
 
     def find_messages(self, text: str) -> list[Message]:
         """Return the messages whose ids appear in a text."""
@@ -119,6 +122,8 @@ class World:
     def perform(self, call: Call, run: Callable[[], T]) -> T:
         """Make a call for the current actor, with its latency and any trap that waits for it."""
         actor = get_actor()
+        if actor.process.is_auditor:
+            return run()
         latency = self.setup.latency
         self.scheduler.spend(latency and actor.rng.expovariate(1 / latency))
         self.counts["calls"] += 1

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import hiredis
@@ -26,6 +27,7 @@ SILENT_SCRIPTS = {
     "changes", "check_kept", "heartbeat", "layout", "mark", "read_controls", "record_task", "relay",
     "renew", "report_metrics",
 }  # fmt: skip
+_JOURNAL_PAGE_SIZES = re.compile(r"(?m)^(local (?:PAGE|CHUNK)_SIZE = )\d+$")
 
 _script_names: dict[str, str] = {}
 """By SHA."""
@@ -56,6 +58,8 @@ def _execute(_node: Node, command: tuple[Any, ...], _confirmation: object = None
     actor = get_actor()
     _evalsha, sha, key_count, *rest = command
     script = _script_names[sha]
+    if script == "changes" and world.setup.page:
+        command = ("EVAL", _get_changes_script(world.setup.page), key_count, *rest)
     arguments = [part.decode("latin-1") if isinstance(part, bytes) else part for part in rest]
     shard = _get_shard(arguments[0])
     del arguments[: int(key_count)]
@@ -63,6 +67,8 @@ def _execute(_node: Node, command: tuple[Any, ...], _confirmation: object = None
     read_at = {message.id: actor.read_at.get(message.id, 0.0) for message in messages}
 
     def run() -> Any:
+        if actor.process.is_auditor:
+            return shard.spare.call(script, command)
         primary = shard.get_primary(actor.process)
         with observers.watch_controls(world, script, shard, primary):
             reply = primary.call(script, command)
@@ -117,6 +123,15 @@ def _wait(
         scheduler.sleep(min(deadline - scheduler.now, INTERRUPT_CHECK_SECONDS))
         shard.listeners.remove(get_actor())
     return None
+
+
+@cache
+def _get_changes_script(page_size: int) -> str:
+    """Return the script that reads the journal, with smaller pages."""
+    source = scripts.load("changes", shebang=True).source
+    source, count = _JOURNAL_PAGE_SIZES.subn(rf"\g<1>{page_size}", source)
+    assert count == 2, "changes.lua no longer names its page sizes"
+    return source
 
 
 def _get_shard(key: str) -> Shard:

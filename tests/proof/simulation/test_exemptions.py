@@ -44,9 +44,19 @@ def _undone_action(back_to=9, lost_at=15, kind="purge"):
     return history(message("m0", 1, 20), action(kind, 10), Loss(lost_at, back_to))
 
 
-@case("action inside a transaction", {"lost_at": 9.9}, {"lost_at": 11.1}, {"is_atomic": False})
-def _atomic_action(*, lost_at=10.5, is_atomic=True):
-    return history(message("m0", 1, 20), action("purge", 10, is_atomic=is_atomic), Loss(lost_at))
+@case(
+    "action inside a transaction",
+    {"lost_at": 9.9},
+    {"lost_at": 11.1},
+    {"is_atomic": False},
+    {"read_at": 11.1},
+    {"read_at": 11.1, "hook_failed_at": [11.1]},
+    {"kind": "unschedule", "due_at": 11.1},
+)
+def _atomic_action(*, lost_at=10.5, read_at=10.6, kind="drop", due_at=0, **options):
+    restored = message("m0", 1, 20, due_at=due_at, sends=[Send(read_at, 12, is_restore=True)])
+    atomic = action(kind, 10, is_atomic=options.pop("is_atomic", True))
+    return history(restored, atomic, Loss(lost_at), **options)
 
 
 @case("interrupted action", {"lost_at": 9.9}, {"lost_at": 20.1}, {"until": 19.9}, {"later_at": 9.8})
@@ -58,6 +68,7 @@ def _interrupted_action(lost_at=15, until=NEVER, later_at=12):
 @case(
     "removed message from a stalled process",
     {"read_at": 11.1},
+    {"read_at": 10.6, "lost_at": 10.5},
     {"lost_at": 9.9},
     {"sent_at": 14.9},
     {"sent_at": 20.1},

@@ -48,7 +48,8 @@ def test_seeds_generate_every_step_action_effect_and_task() -> None:
         ("behaviour", steps.Behaviour),
     ]:
         values = {getattr(step, field) for step in generated if hasattr(step, field)}
-        assert values == set(get_args(choices))
+        # A restore can't notice a dump that is loaded just after its last check.
+        assert values == set(get_args(choices)) - {"load", "discard"}
 
 
 def test_shrinking_keeps_only_what_the_failure_needs() -> None:

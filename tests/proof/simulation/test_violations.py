@@ -52,6 +52,7 @@ INVALID = {
     "pause is back late": ("late", history(pause(2, is_final=True, settled_at=16))),
     "restored late": ("late", history(message("m0", 1, 17, sends=[Send(15, 16, is_restore=True)]))),
     "no reason": ("damaged", history(dead_letter_reasons={"skipped", ""})),
+    "broken invariant": ("inconsistent", history(inconsistencies=["a shard has m0 twice"])),
     "row left": ("stuck", history(leftovers=["the row of m0"])),
     "bug": ("error", history(errors=["KeyError"])),
 }
@@ -67,6 +68,9 @@ VALID = {
     "claimed before a purge": history(message("m0", 1, Run(2, 2, 6)), action("purge", 3)),
     "dead during a purge": history(
         message("m0", 1, 9), action("skip", 2), action("purge", 4), action("redrive", 6)
+    ),
+    "dead by its policy": history(
+        message("m0", 1, 9, task="abandoning"), message("m1", 2, 3, task="abandoning")
     ),
     "redriven": history(message("m0", 1, 7), action("skip", 3), action("redrive", 5)),
     "pause isn't saved yet": history(message("m0", 1, 2.5), pause(2)),

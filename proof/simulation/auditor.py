@@ -1,0 +1,103 @@
+"""Check the stores while the actors stand still. An audit takes no time, and changes nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from django.db import connections
+
+from groupqueue.core.shard_layout import Layout
+from groupqueue.exceptions import GroupQueueError
+from groupqueue.outbox.durable.restoring import Restorer
+from groupqueue.outbox.durable.rows import KeptRows
+from groupqueue.transport.connections import get_transport
+from proof.simulation import invariants
+from proof.simulation.scheduler import Process
+from proof.simulation.servers import EPOCH
+from proof.simulation.shards import Shard
+from proof.simulation.stores import Contents, Tables, read_shard, read_tables
+from proof.simulation.workers import QUEUE
+from proof.simulation.world import World
+
+MAX_TRIAL_MS = 5
+"""A message that is due this soon may become due during a trial."""
+
+
+class Auditor:
+    """Checks the invariants, and tries what a restore would do if Redis lost everything now."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._audited_calls = 0
+        self._processes: dict[str, Process] = {}
+        """By shard layout, because a process remembers the layouts that it has seen."""
+        self._tried: set[object] = set()
+
+    def audit(self) -> None:
+        """Add the first inconsistency to the history."""
+        world = self._world
+        history = world.history
+        has_news = history.messages and world.counts["calls"] > self._audited_calls
+        is_copy = any(action.kind == "load" for action in history.actions)
+        if not has_news or is_copy or history.inconsistencies:
+            return
+        self._audited_calls = world.counts["calls"]
+        if text := next(self._check(), None):
+            world.note(f"!!! {text}")
+            history.inconsistencies.append(text)
+
+    def _check(self) -> Iterator[str]:
+        world = self._world
+        history = world.history
+        tables = read_tables(world.database)
+        yield from invariants.check_tables(history, tables)
+        if not tables.ids:
+            return
+        for number, shard in enumerate(world.active_shards):
+            for primary in shard.primaries:
+                contents = read_shard(primary, shard.prefix)
+                layout = Layout.read(contents.layout)
+                if layout.is_changing or layout.shards != world.shard_count:
+                    continue  # A group's messages and ids may be anywhere.
+                rows = [row for row in tables.kept if layout.shard_of(row.group) == number]
+                own = replace(tables, kept=rows)
+                token = tables.checkpoint_tokens.get(str(number), "")
+                yield from invariants.check_shard(history, own, contents)
+                yield from invariants.check_checkpoint(history, own, contents, token)
+                if len(shard.primaries) == 1:
+                    yield from self._try_restore(shard, own, contents)
+
+    def _try_restore(self, shard: Shard, tables: Tables, contents: Contents) -> Iterator[str]:
+        world = self._world
+        ids = invariants.list_settled_ids(world.history, tables, contents)
+        rows = [row for row in tables.kept if row.id in ids]
+        state = (contents.layout, *((row.id, row.position, row.changed_us) for row in rows))
+        if not rows or state in self._tried:
+            return
+        self._tried.add(state)
+        world.counts["trial restores"] += 1
+        try:
+            self._restore(sorted({row.group for row in rows}), contents.layout)
+        except GroupQueueError as error:
+            yield f"a restore would raise {error!r}"
+        restored = read_shard(shard.spare, shard.prefix)
+        now_ms = round((EPOCH + shard.get_time()) * 1000) + MAX_TRIAL_MS
+        yield from invariants.check_shard(world.history, tables, restored)
+        yield from invariants.compare_restored(
+            world.history, ids, contents, restored, now_ms=now_ms
+        )
+
+    def _restore(self, groups: Sequence[str], layout: str) -> None:
+        """Restore groups on the shards' spare servers."""
+        world = self._world
+        for shard in world.active_shards:
+            shard.spare.load([])
+            if layout:
+                shard.spare.call("layout", ["SET", f"{shard.prefix}:layout", layout])
+        process = self._processes.setdefault(layout, Process("auditor", is_auditor=True))
+        with world.scheduler.impersonate(process):
+            try:
+                Restorer(KeptRows(QUEUE, "default")).restore_now(groups, get_transport().perform)
+            finally:
+                connections["default"].close()

@@ -1,0 +1,118 @@
+"""Tests that the simulator's audits report each kind of inconsistency, and nothing else."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from proof.simulation import invariants
+from proof.simulation.history import History, Loss
+from proof.simulation.stores import Contents, KeptRow, Stored, Tables
+from tests.proof.simulation.histories import action, history, message
+
+FIRST = Stored("id0", "a")
+SECOND = Stored("id1", "a")
+ROWS = [KeptRow("id0", "a", 10, 1, 0, 0), KeptRow("id1", "a", 20, 2, 0, 0)]
+TABLES = Tables(kept=ROWS, check_number=7, checkpoint_tokens={"covered": "7 1"})
+SHARD = Contents([FIRST, SECOND], {"id0": 10, "id1": 20}, checkpoint_tokens="token")
+EMPTY_SHARD = {"messages": [], "positions": {}}
+
+
+def build_history(*events: Any, runs: tuple[float, ...] = ()) -> History:
+    return history(message("m0", 1, *runs, id="id0"), message("m1", 2, id="id1"), *events)
+
+
+def audit(events: History | None = None, tables: Any = None, shard: Any = None) -> list[str]:
+    events = events or build_history()
+    tables = replace(TABLES, **tables or {})
+    shard = replace(SHARD, **shard or {})
+    return [
+        *invariants.check_tables(events, tables),
+        *invariants.check_shard(events, tables, shard),
+        *invariants.check_checkpoint(events, tables, shard, "token"),
+    ]
+
+
+def compare(before: list[Stored], after: list[Stored]) -> list[str]:
+    ids = {stored.id for stored in before}
+    return list(
+        invariants.compare_restored(
+            build_history(), ids, Contents(before), Contents(after), now_ms=5000
+        )
+    )
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({"tables": {"kept": ROWS[1:]}}, "row of m0 was deleted"),
+        ({"events": build_history(runs=(3,))}, "no inbox record"),
+        (
+            {"tables": {"kept": [ROWS[0], ROWS[1]._replace(position=10)]}},
+            "m1 isn't kept behind m0",
+        ),
+        ({"shard": {"messages": [FIRST]}}, "the id of m1, but not the message"),
+        ({"shard": {"positions": {"id0": 10}}}, "m1, which has a row, but not its id"),
+        ({"shard": {"messages": [FIRST, SECOND, FIRST]}}, "m0 twice"),
+        (
+            {"shard": {"messages": [SECOND], "positions": {"id1": 20}, "checkpoint_tokens": ""}},
+            "m1 in its place, but lacks m0",
+        ),
+        ({"shard": EMPTY_SHARD}, "m0 counts as checked"),
+    ],
+)
+def test_broken_invariant_is_reported(changes: dict[str, Any], expected: str) -> None:
+    [text] = audit(**changes)
+
+    assert expected in text
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {},
+        {"shard": EMPTY_SHARD | {"checkpoint_tokens": "older"}},
+        {"shard": EMPTY_SHARD, "tables": {"check_number": 8}},
+        {"events": build_history(runs=(3,)), "tables": {"inbox": ["id0"]}},
+        {
+            "events": build_history(action("cancel", 3)),
+            "tables": {"kept": ROWS[1:]},
+            "shard": {"messages": [SECOND]},
+        },
+    ],
+)
+def test_valid_state_is_accepted(changes: dict[str, Any]) -> None:
+    assert audit(**changes) == []
+
+
+@pytest.mark.parametrize(
+    ("after", "expected"),
+    [
+        ([FIRST], "omit m1"),
+        ([SECOND, FIRST], "order m0, m1 to m1, m0"),
+        ([FIRST, SECOND._replace(due_ms=5001)], "due_ms of m1"),
+        ([FIRST, SECOND._replace(dead={"reason": "skipped"})], "dead of m1"),
+        ([FIRST, SECOND._replace(expires_ms=1001)], "expires_ms of m1"),
+    ],
+)
+def test_restore_that_changes_a_message_is_reported(after: list[Stored], expected: str) -> None:
+    [text] = compare([FIRST, SECOND], after)
+
+    assert expected in text
+
+
+def test_restore_may_promote_a_due_message_and_pass_one_in_flight() -> None:
+    redriven = SECOND._replace(order="1")
+
+    assert compare([FIRST, SECOND._replace(due_ms=5000)], [FIRST, SECOND]) == []
+    assert compare([FIRST, redriven], [redriven, FIRST]) == []
+
+
+def test_rows_are_only_compared_without_a_later_loss_or_unapplied_changes() -> None:
+    list_ids = invariants.list_settled_ids
+
+    assert list_ids(build_history(), TABLES, SHARD) == {"id0", "id1"}
+    assert list_ids(build_history(Loss(1.5)), TABLES, SHARD) == {"id1"}
+    assert list_ids(build_history(), TABLES, replace(SHARD, has_changes=True)) == set()
