@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 from django.db import transaction
 
-from groupqueue import Delivery, handler, publish
+from groupqueue import Delivery, get_queue, handler, publish
 from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.inbox import removals
 from groupqueue.outbox.models import InboxRecord, OutgoingMessage
@@ -20,6 +20,7 @@ from groupqueue.worker.execution import executor
 from tests.durable.conftest import (
     ALL_DATABASES,
     ALL_SERVERS,
+    Configure,
     Snapshots,
     count_rows,
     payloads,
@@ -147,3 +148,28 @@ def test_duplicate_keeps_its_row_while_its_original_is_pending(
     assert count_rows() == (0, 1)
     run_until_empty()
     assert handled == ["same"]
+
+
+def test_duplicates_row_is_no_original_for_a_later_call() -> None:
+    handled = record()
+    with mock.patch.object(KeptRows, "keep", return_value=set()):
+        original_id = publish("t", "same", group="group", dedup_key="key", delay="1h")
+        publish("t", "same", group="group", dedup_key="key", delay="1h")
+    assert count_rows() == (2, 0)
+    assert get_queue().cancel(original_id)
+
+    publish("t", "same", group="group", dedup_key="key")
+    run_until_empty()
+
+    assert handled == ["same"]
+
+
+def test_duplicates_do_not_pile_up_behind_a_full_group(configure: Configure) -> None:
+    configure(MAX_GROUP_DEPTH=1)
+    publish_range(1)
+
+    with transaction.atomic():
+        for _ in range(3):
+            publish("t", "same", group="group", dedup_key="key")
+
+    assert count_rows() == (1, 1)

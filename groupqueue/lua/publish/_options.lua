@@ -130,6 +130,7 @@ local function find_original(shard, message, seen)
     original = read_original(shard, message)
   end
   if not original or has_freed_key(shard, original.id) then
+    if message.is_discarded then return nil end
     -- This message is an original. Later messages are compared with the original whose window ends last.
     if not earlier or earlier.window_end <= message.window_end then seen[message.dedup_key] = message end
     return nil

@@ -36,6 +36,9 @@ REDRIVEN_JOINS = -(2**53)
 _KEPT = KeptMessage._meta.db_table
 _PENDING = OutgoingMessage._meta.db_table
 
+_IN_ID_ORDER = {**sql.INDEXED, "enable_bitmapscan": "off"}
+"""Makes PostgreSQL lock rows in the order of their message ids, so that writers don't deadlock."""
+
 # The PostgreSQL statements that move rows. Their parameters include the values of these columns.
 _NUMBERS = ("place", "previous", "joins", "committed_ms", "due_ms")
 _INSERT = (
@@ -377,7 +380,7 @@ class KeptRows:
         if message_ids:
             condition, values = sql.is_in(self.using, "message_id", message_ids)
             start = sql.delete_from(self.using, KeptMessage, "gq_kept_message")
-            sql.execute(self.using, f"{start} WHERE {condition}", values)
+            sql.execute(self.using, f"{start} WHERE {condition}", values, _IN_ID_ORDER)
 
     def delete_superseded(self, survivors: Mapping[str, str]) -> set[str]:
         """Delete the rows of the tasks whose survivors have rows, and return the ids of the others.
@@ -473,7 +476,7 @@ class KeptRows:
         table = sql.scan(self.using, KeptMessage, "gq_kept_message")
         assignments = ", ".join(f"{name} = %s" for name in fields)
         query = f"UPDATE {table} SET {assignments} WHERE {matches}{condition}"
-        sql.execute(self.using, query, [*fields.values(), *values])
+        sql.execute(self.using, query, [*fields.values(), *values], _IN_ID_ORDER)
 
 
 def _get_joins(position: int, due_ms: int, options: EnvelopeOptions | None) -> int:

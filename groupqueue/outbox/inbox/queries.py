@@ -251,6 +251,7 @@ def record_superseded(using: str, delivery: Delivery, message_ids: Collection[st
         "queue_key": queries.get_queue_key(delivery.queue),
         "group_name": _group_bytes(delivery),
         "ending": SUPERSEDED,
+        "error": delivery.id.encode(),
     }
     for chunk in chunked(list(message_ids), MAX_ROWS_PER_QUERY):
         records = [

@@ -145,6 +145,8 @@ class KeepingDisposal(Disposal):
             return set()
         rows = queries.find(self._using, set(originals.values()), "message_id, refused")
         pending_ids = {message_id for message_id, rejection in rows if not rejection}
+        # An original may wait indefinitely for room in its group, and its duplicates would pile up.
+        pending_ids -= {reply.rows[index].envelope.id for index in reply.result.full}
         return {
             reply.rows[index].envelope.id
             for index, original_id in originals.items()
