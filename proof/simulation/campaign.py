@@ -6,6 +6,7 @@ import hashlib
 import textwrap
 import time
 from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 
 from proof.simulation.exemptions import EXEMPTIONS
@@ -17,17 +18,25 @@ from proof.simulation.steps import Plan
 MAX_SHRUNK_PER_KIND = 3
 MAX_SHRINK_CALLS = 60_000
 PRINTED_TRACE_LINES = 400
-PRINTED_TRACE_WIDTH = 160
+PRINTED_CALL_WIDTH = 110
+PRINTED_REPLY_WIDTH = 70
 
 
 class Campaign:
     """The runs of one command."""
 
     def __init__(
-        self, simulator: Simulator, evidence: Path | None, *, shrinks: bool, with_digest: bool
+        self,
+        simulator: Simulator,
+        evidence: Path | None,
+        *,
+        shrinks: bool,
+        with_digest: bool,
+        should_stop: Callable[[], bool],
     ) -> None:
         self.simulator = simulator
         self.failures: list[str] = []
+        self._should_stop = should_stop
         self._evidence = evidence
         self._shrinks = shrinks
         self._digests: dict[str, str] | None = {} if with_digest else None
@@ -43,9 +52,17 @@ class Campaign:
         """The real time since the campaign began."""
         return time.monotonic() - self._started_at
 
-    def run(self, label: str, plan: Plan, *, is_saved: bool = False) -> Outcome:
-        """Run a plan, and report it if it fails. A saved plan must also reach all its points."""
-        outcome = self.simulator.run(plan, is_traced=self._digests is not None)
+    def run(
+        self, label: str, plan: Plan, *, path: Path | None = None, prints_trace: bool = False
+    ) -> Outcome:
+        """Run a plan, and report it if it fails. One with a `path` must also reach its points."""
+        try:
+            outcome = self.simulator.run(plan, is_traced=prints_trace or self._digests is not None)
+        except BaseException as error:
+            error.add_note(f"The simulator itself has failed in {label}:\n{plan}")
+            raise
+        if prints_trace:
+            print(plan, *_omit_warmup(outcome.trace), sep="\n")
         self._runs += 1
         self._virtual_seconds += outcome.seconds
         self._counts += outcome.counts
@@ -54,15 +71,15 @@ class Campaign:
             self._digests[label] = hashlib.sha256("\n".join(outcome.trace).encode()).hexdigest()
 
         problems = [str(violation) for violation in outcome.verdict.violations]
-        if is_saved:
+        if path:
             problems += [f"outdated plan: {text}" for text in outcome.missed]
         if problems:
             self.failures.append(label)
             for problem in problems:
                 print(f"FAILED {label}: {problem}", flush=True)
             if self._evidence:
-                reduced = plan if is_saved else self._reduce(plan, outcome)
-                self._keep_evidence(self._evidence, label, reduced)
+                reduced = plan if path else self._reduce(plan, outcome)
+                self._keep_evidence(self._evidence, label, reduced, path, is_shown=prints_trace)
         return outcome
 
     def print_report(self) -> None:
@@ -87,7 +104,7 @@ class Campaign:
         spent = Counter[str]()
 
         def still_fails(candidate: Plan) -> bool:
-            if spent["calls"] > MAX_SHRINK_CALLS:
+            if spent["calls"] > MAX_SHRINK_CALLS or self._should_stop():
                 return False
             attempt = self.simulator.run(candidate)
             spent.update(attempt.counts)
@@ -97,23 +114,30 @@ class Campaign:
         played = self.simulator.run(shrunk).played
         return played if kind in self.simulator.run(played).verdict.kinds else shrunk
 
-    def _keep_evidence(self, folder: Path, label: str, plan: Plan) -> None:
+    def _keep_evidence(
+        self, folder: Path, label: str, plan: Plan, path: Path | None, *, is_shown: bool
+    ) -> None:
+        """Write a plan's trace, and also the plan unless it has been read from `path`."""
         outcome = self.simulator.run(plan, is_traced=True)
-        comments = "\n".join([label, *map(str, outcome.verdict.violations)])
         folder.mkdir(parents=True, exist_ok=True)
-        path = folder / f"{to_file_name(label)}.plan"
-        path.write_text(f"{textwrap.indent(comments, '# ')}\n{plan}")
-        trace_path = path.with_suffix(".trace")
+        trace_path = folder / f"{to_file_name(label)}.trace"
         trace_path.write_text("".join(f"{line}\n" for line in outcome.trace))
-        if self._shrinks:
+        if path is None:
+            path = trace_path.with_suffix(".plan")
+            comments = "\n".join([label, *map(str, outcome.verdict.violations)])
+            path.write_text(f"{textwrap.indent(comments, '# ')}\n{plan}")
+        if self._shrinks and not is_shown:
             print(textwrap.indent(str(plan), "    "), end="")
             if len(self.failures) == 1:
-                print_trace(outcome.trace, limit=PRINTED_TRACE_LINES)
+                print(*map(_shorten, _omit_warmup(outcome.trace)[:PRINTED_TRACE_LINES]), sep="\n")
         print(f"The trace is in {trace_path}. To replay: make simulate PLAN={path}", flush=True)
 
 
-def print_trace(lines: list[str], *, limit: int | None = None) -> None:
-    """Print a trace from the plan's first step on."""
+def _omit_warmup(lines: list[str]) -> list[str]:
     first = next((index for index, line in enumerate(lines) if " --- " in line), 0)
-    for line in lines[first:][:limit]:
-        print(line[:PRINTED_TRACE_WIDTH])
+    return lines[first:]
+
+
+def _shorten(line: str) -> str:
+    call, arrow, reply = line.partition(" -> ")
+    return call[:PRINTED_CALL_WIDTH] + arrow + reply[:PRINTED_REPLY_WIDTH] if arrow else line

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 from proof.simulation import probes
-from proof.simulation.campaign import Campaign, print_trace
+from proof.simulation.campaign import Campaign
 from proof.simulation.random_plans import PROFILES, generate_plan
 from proof.simulation.saved_plans import find_plan, list_saved_plans, read_plan
 from proof.simulation.servers import find_missing_requirements
@@ -32,9 +32,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if options.saved or is_default:
         paths += [*list_worlds().values(), *list_saved_plans()]
     try:
-        saved = {path.stem: read_plan(path) for path in paths}
+        saved = [(path.stem, read_plan(path), path) for path in paths]
     except InvalidPlan as error:
         parser.error(str(error))
+    if options.count is not None and options.count < 1:
+        parser.error(f"--count must be at least 1, got {options.count}")
     if missing := find_missing_requirements():
         parser.error(f"the simulator requires {', '.join(missing)}")
 
@@ -46,14 +48,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
     with start_simulator() as simulator:
         evidence = None if options.first_violation else options.evidence
         campaign = Campaign(
-            simulator, evidence, shrinks=not options.no_shrink, with_digest=options.digest
+            simulator,
+            evidence,
+            shrinks=not options.no_shrink,
+            with_digest=options.digest,
+            should_stop=lambda: bool(interruptions),
         )
-        searches = _generate(simulator, options, is_default=is_default)
-        for label, plan in itertools.chain(saved.items(), searches):
-            if options.trace:
-                print(plan)
-                print_trace(simulator.run(plan, is_traced=True).trace)
-            outcome = campaign.run(label, plan, is_saved=label in saved)
+        generated = _generate(simulator, options, is_default=is_default)
+        searches = ((label, plan, None) for label, plan in generated)
+        for label, plan, path in itertools.chain(saved, searches):
+            outcome = campaign.run(label, plan, path=path, prints_trace=options.trace)
             if options.record:
                 _record(options.record, label, plan, simulator)
             if options.first_violation:

@@ -83,6 +83,10 @@ class Director:
             case steps.Stall():
                 world.hold(step.name, lambda actor: actor.role == step.role)
             case steps.Release():
+                earlier = [old for old in self.played if isinstance(old, steps.Trap | steps.Stall)]
+                if all(old.name != step.name for old in earlier):
+                    world.missed.append(f"`{format_step(step)}` names no trap or stall")
+                    self.played[-1] = steps.Wait(0)
                 world.release(step.name)
             case _:
                 world.counts[type(step).__name__.lower()] += 1
@@ -147,8 +151,10 @@ class Director:
         for name in [*world.traps, *self._scheduler.hold_names]:
             world.release(name)
         for shard in world.shards:
-            shard.heal(keep_replica=True)
-        world.record_disturbance()
+            if len(shard.primaries) > 1:
+                shard.heal(keep_replica=True)
+                world.record_disturbance()
+        world.history.ended_at = self._scheduler.tick()
         for actor in list(self._scheduler.actors):
             if actor.role in TRANSIENT_ROLES and not actor.process.is_dead:
                 self._scheduler.wait(actor.joiners, lambda actor=actor: actor.dead, None)  # type: ignore[misc]

@@ -1,6 +1,6 @@
 """The violations that the manual allows.
 
-Each exemption quotes its sentence, and only applies if the events fall into a window of time, which
+Each exemption quotes its sentence, and only applies if the fault falls into a window of time, which
 its docstring gives. Its tests have a history inside that window, and histories just outside it.
 """
 
@@ -11,6 +11,10 @@ from typing import NamedTuple
 
 from proof.simulation.history import NEVER, Action, Control, History, Loss, Message, Run
 from proof.simulation.violations import MAX_RESTORE_SECONDS, Violation, list_removals
+
+RECENT_SECONDS = 3.0
+"""Twice RELAY_INTERVAL, and the duration of a poll."""
+MAX_STALL_SECONDS = 60.0
 
 Condition = Callable[[History, Violation], bool]
 
@@ -121,13 +125,49 @@ def _is_sent_after_removal(history: History, violation: Violation) -> bool:
     " it. That task may still take effect, even after a later task of its group.",
 )
 def _was_running_during_loss(history: History, violation: Violation) -> bool:
-    """The loss falls between the claim and the end of the cancellation."""
+    """The loss falls after the claim, and before both the run's end and the cancellation's."""
     return any(
-        action.kind == "cancel" and run.claimed_at < loss.ended_at and loss.at < action.returned_at
+        run.claimed_at < loss.ended_at and loss.at < min(run.reported_at, action.returned_at)
         for message, run, action in _list_returns(history, violation)
         for loss in history.losses
-        if not message.is_once and not action.is_refused
+        if action.kind == "cancel" and not message.is_once and not action.is_refused
     )
+
+
+@_exemption(
+    "cancelled repeat",
+    "reference/tasks.md",
+    "`cancel()` can also return `True` for a task that has already run, if a loss repeats it.",
+)
+def _is_repeat_cancelled(history: History, violation: Violation) -> bool:
+    """One of the exemptions for repeats would apply to a claim at the end of the cancellation."""
+    return any(
+        _is_recent_repeat(history, message, run, action.returned_at)
+        or _has_stalled_send(history, message, action.returned_at)
+        or _is_in_snapshot(history, message, action.returned_at)
+        for message, run, action in _list_returns(history, violation)
+        if action.kind == "cancel" and not message.is_once
+        if run.claimed_at < action.returned_at < NEVER
+    )
+
+
+@_exemption(
+    "delayed message after a snapshot",
+    "how-to/durable.md",
+    "After a restart from a snapshot, a delayed message can overtake restored messages.",
+)
+def _is_delayed_in_snapshot(history: History, violation: Violation) -> bool:
+    """The older state has the delayed message, which is claimed before the other one is back."""
+    match violation:
+        case Violation("overtaken", message=Message() as message, run=Run() as run):
+            return any(
+                delayed.due_at
+                and _is_in_snapshot(history, delayed, run.claimed_at)
+                and any(run.claimed_at < send.at for send in message.sends)
+                for delayed in history.messages.values()
+                if run in delayed.runs
+            )
+    return False
 
 
 @_exemption(
@@ -190,7 +230,7 @@ def _is_removal_saved_too_late(history: History, violation: Violation) -> bool:
     "new message before the controls are back",
     "how-to/durable.md",
     "After a loss, stops, pauses and rate limits are restored first, but new messages can run until"
-    " then.",
+    " then. A message counts as new until its row is kept",
 )
 def _is_new_before_restore(history: History, violation: Violation) -> bool:
     """The message was sent, rather than restored, and claimed before the pause was back."""
@@ -208,20 +248,33 @@ def _is_new_before_restore(history: History, violation: Violation) -> bool:
 
 
 @_exemption(
+    "repeat without an acknowledgement",
+    "concepts/guarantees.md",
+    "A stored message is redelivered until it's acknowledged",
+)
+def _is_redelivery(history: History, violation: Violation) -> bool:
+    """A fault falls between the first claim and its settlement, and the row is still there."""
+    match violation:
+        case Violation("repeated", _, Message() as message, Run() as run, previous=Run() as first):
+            ended_at = min(first.reported_at, run.claimed_at)
+            return run.claimed_at < message.deleted_at and any(
+                first.claimed_at < period.ended_at and period.began_at < ended_at
+                for period in history.disturbances
+            )
+    return False
+
+
+@_exemption(
     "repeat of a recent message",
     "how-to/durable.md",
     "Those that finished within about twice `RELAY_INTERVAL`. This period is longer if the relay is"
     " behind or can't reach the database.",
 )
 def _was_lost_before_deletion(history: History, violation: Violation) -> bool:
-    """The loss came before the row was deleted, and the message was then sent again."""
+    """The loss came soon after the run, and the message was sent again before its row was gone."""
     match violation:
-        case Violation("repeated", message=Message() as message, run=Run() as run):
-            return any(
-                loss.at < send.read_at < message.deleted_at and send.at < run.claimed_at
-                for loss in history.losses
-                for send in message.sends
-            )
+        case Violation("repeated", _, Message() as message, Run() as run, previous=Run() as first):
+            return _is_recent_repeat(history, message, first, run.claimed_at)
     return False
 
 
@@ -234,7 +287,7 @@ def _is_stalled_repeat(history: History, violation: Violation) -> bool:
     """The loss falls between reading the row and sending it."""
     match violation:
         case Violation("repeated", message=Message() as message, run=Run() as run):
-            return _has_stalled_send(history, message, run)
+            return _has_stalled_send(history, message, run.claimed_at)
     return False
 
 
@@ -247,7 +300,7 @@ def _is_repeat_from_snapshot(history: History, violation: Violation) -> bool:
     """The older state is from between the message's first send and the deletion of its row."""
     match violation:
         case Violation("repeated", message=Message() as message, run=Run() as run):
-            return _is_in_snapshot(history, message, run)
+            return _is_in_snapshot(history, message, run.claimed_at)
     return False
 
 
@@ -261,9 +314,8 @@ def _is_repeat_after_retention(history: History, violation: Violation) -> bool:
     match violation:
         case Violation("twice", message=Message() as message, run=Run() as run):
             is_expired = run.committed_at > message.effects[0].claimed_at + history.retention
-            is_repeat = _has_stalled_send(history, message, run) or _is_in_snapshot(
-                history, message, run
-            )
+            is_stalled = _has_stalled_send(history, message, run.claimed_at)
+            is_repeat = is_stalled or _is_in_snapshot(history, message, run.claimed_at)
             return is_expired and message.deleted_at < run.committed_at and is_repeat
     return False
 
@@ -287,8 +339,8 @@ def _is_superseded_after_loss(history: History, violation: Violation) -> bool:
 @_exemption(
     "old call supersedes before the loss is detected",
     "concepts/guarantees.md",
-    "Without `once`, a repeated message from a stalled process can supersede a newer one until a"
-    " worker has detected the loss.",
+    "Without `once`, a repeated message from a stalled process can supersede a newer one, if the"
+    " stall lasts under a minute and no worker has detected the loss.",
 )
 def _is_superseded_by_repeat(history: History, violation: Violation) -> bool:
     """An older call was sent after a loss, and claimed before a worker detected that loss."""
@@ -296,6 +348,7 @@ def _is_superseded_by_repeat(history: History, violation: Violation) -> bool:
         case Violation("lost", message=Message(task="merge") as message):
             return any(
                 send.read_at < loss.ended_at
+                and send.at < send.read_at + MAX_STALL_SECONDS
                 and loss.at < send.at < run.claimed_at < _find_detection(history, loss)
                 for older in history.messages.values()
                 if older.precedes(message)
@@ -362,21 +415,34 @@ def _is_restored_for_good(history: History, message: Message, action: Action) ->
     return was_due or any(action.began_at < other.last_call_at for other in changes)
 
 
-def _has_stalled_send(history: History, message: Message, run: Run) -> bool:
+def _is_recent_repeat(history: History, message: Message, run: Run, at: float) -> bool:
+    """Return whether a message was sent again by some time, after a loss that followed its run."""
+    deadline = min(run.reported_at, at) + RECENT_SECONDS
+    for period in sorted(history.disturbances):
+        if period.began_at < deadline:  # The relay may have to catch up first.
+            deadline = max(deadline, period.ended_at + MAX_RESTORE_SECONDS)
     return any(
-        send.read_at < loss.ended_at and loss.at < send.at < run.claimed_at
+        loss.at < deadline and loss.at < send.read_at < message.deleted_at and send.at < at
         for loss in history.losses
         for send in message.sends
     )
 
 
-def _is_in_snapshot(history: History, message: Message, run: Run) -> bool:
+def _has_stalled_send(history: History, message: Message, at: float) -> bool:
+    return any(
+        send.read_at < loss.ended_at and loss.at < send.at < at
+        for loss in history.losses
+        for send in message.sends
+    )
+
+
+def _is_in_snapshot(history: History, message: Message, at: float) -> bool:
     sent_at = min((send.at for send in message.sends), default=NEVER)
     return any(
         loss.back_to is not None
         and loss.back_to < message.deleted_at
         and sent_at < max(loss.back_to, loss.until)
-        and loss.at < run.claimed_at
+        and loss.at < at
         for loss in history.losses
     )
 

@@ -19,6 +19,11 @@ class Run:
     started_at: float
     committed_at: float = NEVER
     """When its write was committed, so that the task took effect."""
+    token: int = 0
+    reported_at: float = NEVER
+    """When its worker's settlement reached Redis."""
+    has_declined: bool = False
+    """Whether it has raised an expected error."""
 
 
 class Send(NamedTuple):
@@ -45,7 +50,11 @@ class Message:
     id: str = ""
     due_at: float = 0.0
     """The `run_after` of a delayed task."""
+    is_rescheduled: bool = False
+    """Whether an operator has tried to change that time."""
     committed_at: float = NEVER
+    leased_at: float = NEVER
+    """When a worker first claimed it, which may not have led to a run."""
     declined_at: float = NEVER
     """When a worker reported that it was declined, or had stopped after a cancellation."""
     superseded_at: float = NEVER
@@ -71,10 +80,12 @@ class Message:
 
     def precedes(self, other: Message) -> bool:
         """Return whether the queue must deliver this message before another."""
-        if not self.group or self.group != other.group or self.due_at or other.due_at:
+        if not self.group or self.group != other.group or self.is_rescheduled:
             return False
         if "abandoning" in (self.task, other.task):  # Its dead letters give up their places.
             return False
+        if self.due_at:  # It joins its group when it's due.
+            return not other.due_at and max(self.due_at, self.committed_at) < other.enqueued_at
         if self.transaction == other.transaction:
             return self.enqueued_at < other.enqueued_at
         return self.committed_at < other.enqueued_at
@@ -165,6 +176,8 @@ class History:
     """The times at which Django has logged the error of an `on_commit()` function."""
     retention: float = NEVER
     """INBOX_RETENTION."""
+    ended_at: float = 0.0
+    """When the plan's last step had been played."""
     repaired_at: float = NEVER
     """When the operator began to resume all groups and to redrive all dead letters."""
     dead_letter_reasons: set[str] = field(default_factory=set)

@@ -37,6 +37,13 @@ def record_fetch(world: World, process: Process, arguments: Sequence[str], reply
         _settled, leases, *_ = reply
         for _group, token, *_ in leases:
             process.claimed_at[int(token)] = now
+        for message in world.find_messages(repr(leases)):
+            message.leased_at = min(message.leased_at, now)
+    text = " ".join(arguments)
+    for message in world.history.messages.values():
+        for run in message.runs:
+            if run.reported_at == NEVER and str(run.token) in text:
+                run.reported_at = now
     for index, argument in enumerate(arguments):
         if argument.startswith("decline "):  # The settlement's next id is that of its message.
             following = (world.find_messages(later) for later in arguments[index:])

@@ -38,7 +38,7 @@ class Operator:
         self._queue = get_queue()
 
     def run(self) -> None:
-        with contextlib.suppress(GroupQueueError, Error):
+        with self._world.tolerate_faults():
             getattr(self, f"_{self._step.action}")()
 
     def _cancel(self) -> None:
@@ -53,6 +53,7 @@ class Operator:
         if message := self._get_message():
             due_at = self._world.scheduler.now + self._step.value
             eta = to_datetime(due_at)
+            message.is_rescheduled = True
             self._act(
                 lambda: self._queue.reschedule(message.id, eta=eta),
                 targets=[message],
@@ -168,6 +169,7 @@ class Operator:
                     has_succeeded = attempt()
             except (GroupQueueError, Error) as error:
                 world.note(f"{action.kind} raised {error!r}")
+                world.verify_cause(error)
                 world.database.disconnect(lambda actor: actor is get_actor())
                 transaction.get_connection().close()
                 scheduler.sleep(RETRY_SECONDS)

@@ -8,6 +8,7 @@ from pathlib import Path
 from proof.simulation.steps import InvalidPlan, Plan, parse_plan
 
 FOLDER = Path(__file__).with_name("plans")
+WORLDS = Path(__file__).with_name("worlds")
 
 
 def list_saved_plans() -> list[Path]:
@@ -16,9 +17,9 @@ def list_saved_plans() -> list[Path]:
 
 
 def find_plan(name: str) -> Path:
-    """Return the file of a saved plan's name, or else take the name for a path."""
-    saved = FOLDER / f"{name}.plan"
-    return saved if saved.is_file() else Path(name)
+    """Return the file of a saved plan or small world, or else take the name for a path."""
+    paths = (folder / f"{name}.plan" for folder in (FOLDER, WORLDS))
+    return next((path for path in paths if path.is_file()), Path(name))
 
 
 def to_file_name(label: str) -> str:
@@ -30,5 +31,5 @@ def read_plan(path: Path) -> Plan:
     """Read a plan's file, or raise InvalidPlan."""
     try:
         return parse_plan(path.read_text())
-    except (OSError, InvalidPlan) as error:
+    except (OSError, UnicodeError, InvalidPlan) as error:
         raise InvalidPlan(f"cannot read the plan {path}: {error}") from None

@@ -14,8 +14,6 @@ from proof.simulation.scheduler import Actor, Process, Scheduler
 from proof.simulation.servers import Command, RedisConnection
 from proof.simulation.steps import ANY, Rollback, Split
 
-MAX_SHARDS = 3
-
 
 class LoggedCall(NamedTuple):
     at: float

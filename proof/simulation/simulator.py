@@ -20,13 +20,12 @@ from django.core.management import call_command
 from django.db import connections
 
 from groupqueue import registry
-from groupqueue.exceptions import ServerRefused
 from proof.simulation import database
 from proof.simulation.checker import Verdict, check
 from proof.simulation.scheduler import Livelock, Process
 from proof.simulation.servers import Servers, start_servers
 from proof.simulation.steps import Plan, Setup
-from proof.simulation.world import Point, World
+from proof.simulation.world import PROGRAMMING_ERRORS, Point, World
 
 QUEUE_SETTINGS = {
     "CONNECTION": "unix:///simulated",  # A call that bypasses the seams fails.
@@ -37,19 +36,6 @@ QUEUE_SETTINGS = {
     "EVICT_RESULTS": False,  # It depends on the server's real memory.
 }
 PACKAGES = ("core", "database", "outbox", "publishing", "queues", "tasks", "worker.execution")
-PROGRAMMING_ERRORS = (
-    ArithmeticError,
-    AssertionError,
-    AttributeError,
-    LookupError,
-    NameError,
-    RuntimeError,
-    ServerRefused,
-    TypeError,
-    ValueError,
-    django.db.DataError,
-    django.db.ProgrammingError,
-)
 RUNS_PER_COLLECTION = 20
 
 
@@ -197,8 +183,9 @@ def _import_product() -> None:
 
 
 def _verify_effects(world: World) -> None:
-    """Fail if the history disagrees with the rows that the tasks have written."""
+    """Record an error if the history disagrees with the rows that the tasks have written."""
     stored = Counter(name for (name,) in world.database.select("SELECT name FROM effect"))
     messages = world.history.messages.values()
     recorded = Counter({message.name: len(message.effects) for message in messages})
-    assert stored == recorded, f"the history has {recorded}, but the database has {stored}"
+    if stored != recorded:
+        world.history.errors.append(f"the history has {recorded}, but the database has {stored}")

@@ -15,13 +15,12 @@ from pathlib import Path
 from typing import cast
 
 from proof.simulation import steps
-from proof.simulation.saved_plans import read_plan
+from proof.simulation.saved_plans import WORLDS, read_plan
 from proof.simulation.simulator import Simulator
 from proof.simulation.steps import Plan, Step, Trap, format_step
 from proof.simulation.world import Point
 
-FOLDER = Path(__file__).with_name("worlds")
-SUSPENDED_ROLES = ("sender", "worker", "relay", "operator")
+SUSPENDED_ROLES = ("sender", "worker", "renewer", "relay", "operator")
 TAKEOVER = steps.Wait(7.5)
 """Long enough for another worker to take over a lease and the relay's turn."""
 POLL = steps.Wait(1.2)
@@ -36,7 +35,7 @@ LOSSES: dict[str, Step] = {
 
 def list_worlds() -> dict[str, Path]:
     """Return the files of the small worlds, by name."""
-    return {path.stem: path for path in sorted(FOLDER.glob("*.plan"))}
+    return {path.stem: path for path in sorted(WORLDS.glob("*.plan"))}
 
 
 def list_plans(simulator: Simulator, names: Iterable[str]) -> list[tuple[str, Plan]]:

@@ -31,6 +31,9 @@ WHOLE_QUEUE = "*"
 TOPIC = "topic"
 RATE_PREFIX = "rate:"
 ALL_SHARDS = -1
+MAX_SHARDS = 3
+_POSITIVE_FIELDS = ("workers", "concurrency", "shards", "occurrence", "count")
+_ACTIONS_WITHOUT_SUBJECT = ("redrive", "drop", "reshard", "load", "discard")
 
 
 class InvalidPlan(ValueError):
@@ -224,10 +227,15 @@ def parse_plan(text: str) -> Plan:
     """Return the plan that a text describes, or raise InvalidPlan."""
     setup = Setup()
     steps = []
+    names: list[str] = []
     for number, line in enumerate(text.splitlines(), start=1):
         try:
             words = shlex.split(line, comments=True)
             step = _parse_step(words) if words else None
+            if isinstance(step, Enqueue):
+                names += step.messages.split(",")
+            if len(set(names)) < len(names):
+                raise ValueError("each message needs a name of its own, such as messages=m1")
         except ValueError as error:
             raise InvalidPlan(f"line {number}: {error}") from None
         if isinstance(step, Setup):
@@ -254,4 +262,21 @@ def _parse_step(words: list[str]) -> Step | Setup:
         else:
             raise ValueError(f"{name} must be one of {get_args(types[name])}, got {value!r}")
     step: Step | Setup = _KINDS[kind](**values)
+    _validate(step)
     return step
+
+
+def _validate(step: Step | Setup) -> None:
+    for name, value in vars(step).items():
+        if isinstance(value, str) or name == "seed" or step == Flush():
+            continue
+        lowest = 1 if name in _POSITIVE_FIELDS else 0
+        highest = {"shards": MAX_SHARDS, "shard": MAX_SHARDS - 1}.get(name, 100_000)
+        if not lowest <= value <= highest:
+            raise ValueError(f"{name} must be from {lowest} to {highest}, got {value}")
+    if not isinstance(step, Operate):
+        return
+    if step.action == "reshard" and not 1 <= step.value <= MAX_SHARDS:
+        raise ValueError(f"reshard needs a value from 1 to {MAX_SHARDS}, got {step.value}")
+    if not step.subject and step.action not in _ACTIONS_WITHOUT_SUBJECT:
+        raise ValueError(f"{step.action} needs a subject")

@@ -7,10 +7,9 @@ import itertools
 from collections.abc import Callable
 from typing import Any
 
-from django.db import Error, connections, transaction
+from django.db import connections, transaction
 
 from groupqueue.core.delivery import current_delivery
-from groupqueue.exceptions import GroupQueueError
 from groupqueue.tasks import raise_if_cancelled, task
 from proof.simulation.history import Message, Run
 from proof.simulation.scheduler import get_actor
@@ -83,7 +82,7 @@ def handle_request(step: Enqueue) -> None:
     is_atomic = step.transaction != "none"
     began_at = scheduler.tick()
     with (
-        contextlib.suppress(Error, GroupQueueError),
+        World.current.tolerate_faults(),
         transaction.atomic() if is_atomic else contextlib.nullcontext(),
     ):
         for name, group in zip(step.messages.split(","), itertools.cycle(step.groups.split(","))):
@@ -124,11 +123,13 @@ def _work(group: str, name: str) -> None:
     message = world.history.messages[name]
     delivery = current_delivery.get()
     assert delivery is not None
-    run = Run(get_actor().process.claimed_at[delivery.fencing_token], scheduler.tick())
+    token = delivery.fencing_token
+    run = Run(get_actor().process.claimed_at[token], scheduler.tick(), token=token)
     message.runs.append(run)
+    number = len(message.runs)
     world.note(f"task {name} starts")
 
-    is_first = len(message.runs) == 1
+    is_first = number == 1
     if message.behaviour == "slow":
         scheduler.sleep(SLOW_SECONDS)
         raise_if_cancelled()
@@ -137,6 +138,7 @@ def _work(group: str, name: str) -> None:
     ):
         raise Broken
     elif message.behaviour == "declines" and is_first and message.task == "once":
+        run.has_declined = True
         raise SoldOut  # A second run would succeed, and so reveals that the decline was forgotten.
 
     def record_commit() -> None:
@@ -149,7 +151,7 @@ def _work(group: str, name: str) -> None:
         cursor.execute("INSERT INTO effect (name) VALUES (%s)", [name])
     if message.behaviour == "chains":
         now = scheduler.tick()
-        _enqueue(Message(f"{name}.{len(message.runs)}", group, message.task, now, now))
+        _enqueue(Message(f"{name}.{number}", group, message.task, now, now))
 
 
 def _get_connection() -> Any:

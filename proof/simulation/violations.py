@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal
@@ -32,6 +33,8 @@ class Violation:
     """The run that shouldn't have happened. If a message was overtaken, the later one's first."""
     action: Action | None = None
     control: Control | None = None
+    previous: Run | None = None
+    """The run that a repeat follows."""
 
     def __str__(self) -> str:
         return f"{self.kind}: {self.text}"
@@ -66,12 +69,13 @@ def list_removals(history: History, message: Message) -> list[Action]:
         if action.kind == "purge":
             ended_at = action.returned_at if action.returned_at < NEVER else action.last_call_at
             # A purge also deletes rows after its last call.
-            if action.group == message.group and message.committed_at < ended_at:
+            is_affected = action.group == message.group and message.committed_at < ended_at
+            if is_affected and _is_dead_during(history, message, action) is not True:
                 removals.append(action)
         elif action.kind in REMOVALS and message.name in action.targets:
             # `cancel()` also returns False for a task that it has asked to stop.
-            may_have_acted = action.kind == "cancel" or not action.is_refused
-            if may_have_acted:
+            may_have_asked = action.kind == "cancel" and message.leased_at < action.last_call_at
+            if may_have_asked or not action.is_refused:
                 removals.append(action)
     return removals
 
@@ -87,15 +91,15 @@ def _check_effects(message: Message) -> Iterator[Violation]:
         yield Violation("declined", f"{name} was declined or stopped, and also took effect")
     if message.is_once and effects and message.superseded_at < NEVER:
         yield Violation("superseded", f"{name} was superseded, and also took effect")
-    for run in effects:
-        if run.claimed_at > message.deleted_at and not message.is_once:
-            text = f"{name} ran again after its row had been deleted"
-            yield Violation("repeated", text, message, run)
+    if not message.is_once:
+        for previous, run in itertools.pairwise(sorted(effects, key=lambda run: run.claimed_at)):
+            yield Violation("repeated", f"{name} ran again", message, run, previous=previous)
 
 
 def _check_delivery(history: History, message: Message) -> Iterator[Violation]:
     is_removed = any(action.kind != "skip" for action in list_removals(history, message))
-    if message.committed_at == NEVER or message.declined_at < NEVER or is_removed:
+    is_declined = any(run.has_declined for run in message.runs)
+    if message.committed_at == NEVER or is_declined or is_removed:
         return
     if not message.is_coalescing:
         if not message.effects:
@@ -135,7 +139,7 @@ def _check_removals(history: History, message: Message) -> Iterator[Violation]:
         is_removed = action.kind in REMOVALS and action.returned_at < NEVER
         if not is_removed or message.name not in action.targets:
             continue
-        if action.kind == "purge" and _may_be_dead(history, message, action.returned_at):
+        if action.kind == "purge" and _is_dead_during(history, message, action) is not False:
             continue  # A dead letter is no longer one of its group's messages.
         until = _find_next_redrive(history, action) if action.kind == "skip" else NEVER
         for run in message.runs:
@@ -146,10 +150,28 @@ def _check_removals(history: History, message: Message) -> Iterator[Violation]:
                 yield Violation("revived", text, message, run, action)
 
 
-def _may_be_dead(history: History, message: Message, at: float) -> bool:
-    removals = list_removals(history, message)
-    is_skipped = any(action.kind == "skip" and action.began_at < at for action in removals)
-    return is_skipped or message.task == "abandoning"
+def _is_dead_during(history: History, message: Message, purge: Action) -> bool | None:
+    """Return whether a message is a dead letter during a purge, or None if that is unknown."""
+    if message.task == "abandoning":
+        return None
+    earlier = [action for action in history.actions if action.began_at < purge.returned_at]
+    skips = [
+        action
+        for action in earlier
+        if action.kind == "skip" and message.name in action.targets and not action.is_refused
+    ]
+    if not skips:
+        return False
+    redrives = [action for action in earlier if action.kind == "redrive"]
+    skipped_at = max(skip.returned_at for skip in skips)
+    is_disturbed = any(period.began_at < purge.returned_at for period in history.disturbances)
+    if is_disturbed or skipped_at > purge.began_at:
+        return None
+    if not redrives:
+        return True
+    if any(skipped_at < r.began_at and r.returned_at < purge.began_at for r in redrives):
+        return False
+    return None
 
 
 def _find_next_redrive(history: History, skip: Action) -> float:
@@ -179,10 +201,12 @@ def _check_due_time(history: History, message: Message) -> Iterator[Violation]:
 
 
 def _check_restore_time(history: History, message: Message) -> Iterator[Violation]:
-    restored_at = max((send.at for send in message.sends if send.is_restore), default=0.0)
-    if restored_at > history.calm_since + MAX_RESTORE_SECONDS:
-        text = f"{message.name} was only restored after {restored_at - history.calm_since:.0f} s"
-        yield Violation("late", text)
+    since = max(history.calm_since, message.committed_at)
+    if any(action.kind in ("reshard", "load") for action in history.actions):
+        since = max(since, history.ended_at)  # Later steps can need a restore without a fault.
+    sent_at = max((send.at for send in message.sends), default=0.0)
+    if sent_at > since + MAX_RESTORE_SECONDS:
+        yield Violation("late", f"{message.name} was only sent after {sent_at - since:.0f} s")
 
 
 def _check_claims(history: History, control: Control) -> Iterator[Violation]:
@@ -199,7 +223,7 @@ def _check_final_state(history: History, control: Control) -> Iterator[Violation
     if not (control.is_final and history.must_survive(control)):
         return
     name = f"the {'control' if control.is_set else 'removal'} of {control.subject}"
-    calm_since = history.calm_since
+    calm_since = max(history.calm_since, history.ended_at)  # Until then, nobody looks.
     if control.saved_at == NEVER:
         yield Violation("unsaved", f"{name} was never saved in the database")
     elif control.settled_at == NEVER:

@@ -2,23 +2,40 @@
 
 from __future__ import annotations
 
+import contextlib
 import traceback
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, NamedTuple, TypeVar
 
+from django import db
 from greenlet import getcurrent
 
+from groupqueue.exceptions import GroupQueueError, InvalidArgument, ServerRefused
 from proof.simulation.database import Database
 from proof.simulation.history import NEVER, Disturbance, History, Message
 from proof.simulation.scheduler import Actor, Process, Scheduler, get_actor
 from proof.simulation.servers import Servers
-from proof.simulation.shards import MAX_SHARDS, Shard
-from proof.simulation.steps import ANY, Crash, Plan, Trap
+from proof.simulation.shards import Shard
+from proof.simulation.steps import ANY, MAX_SHARDS, Crash, Plan, Trap
 from proof.simulation.trace import Trace
 
 T = TypeVar("T")
+
+PROGRAMMING_ERRORS = (
+    ArithmeticError,
+    AssertionError,
+    AttributeError,
+    LookupError,
+    NameError,
+    RuntimeError,
+    ServerRefused,
+    TypeError,
+    ValueError,
+    db.DataError,
+    db.ProgrammingError,
+)
 
 
 class Call(NamedTuple):
@@ -118,6 +135,24 @@ class World:
         """Note an exception that no fault explains."""
         self.history.errors.append("".join(traceback.format_exception(error)))
         self.note(f"!!! {error!r}")
+
+    def verify_cause(self, error: BaseException) -> None:
+        """Record a publisher's or an operator's exception, unless a fault can explain it."""
+        history = self.history
+        is_changing = any(action.kind in ("reshard", "load") for action in history.actions)
+        has_fault = history.disturbances or self._held_since or is_changing
+        is_bug = any(isinstance(cause, PROGRAMMING_ERRORS) for cause in (error, error.__cause__))
+        is_rejection = isinstance(error, InvalidArgument)  # For example, of a second resharding.
+        if (is_bug and not is_rejection) or not has_fault:
+            self.record_error(error)
+
+    @contextlib.contextmanager
+    def tolerate_faults(self) -> Iterator[None]:
+        """Let a request fail, as it may after a fault."""
+        try:
+            yield
+        except (GroupQueueError, db.Error) as error:
+            self.verify_cause(error)
 
     def perform(self, call: Call, run: Callable[[], T]) -> T:
         """Make a call for the current actor, with its latency and any trap that waits for it."""

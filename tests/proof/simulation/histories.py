@@ -22,7 +22,10 @@ RUN_SECONDS = 0.1
 def message(name: str, at: float, *runs: float | Run, task: str = "once", **fields: Any) -> Message:
     """Return a call that is committed and sent at once, and takes effect when it's claimed."""
     defaults = {"committed_at": at, "sends": [Send(at, at + 0.01)]}
-    effects = [run if isinstance(run, Run) else Run(run, run, run + RUN_SECONDS) for run in runs]
+    effects = [
+        run if isinstance(run, Run) else Run(run, run, run + RUN_SECONDS, reported_at=run + 0.2)
+        for run in runs
+    ]
     return Message(name, "a", task, at, at, runs=effects, **defaults | fields)
 
 

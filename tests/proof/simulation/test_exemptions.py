@@ -87,6 +87,18 @@ def _running_during_loss(lost_at=8, task="plain"):
     return history(running, action("cancel", 10), Loss(lost_at))
 
 
+@case("cancelled repeat", {"lost_at": 8.3}, {"sent_at": 11.1}, {"task": "once"})
+def _cancelled_repeat(lost_at=8, sent_at=9.5, task="plain"):
+    finished = message("m0", 1, 5, task=task, sends=[Send(9, sent_at, is_restore=True)])
+    return history(finished, action("cancel", 10), Loss(lost_at))
+
+
+@case("delayed message after a snapshot", {"back_to": 1.9}, {"back_to": None}, {"sent_at": 5.9})
+def _delayed_in_snapshot(back_to=3, sent_at=7):
+    restored = message("m0", 1, 8, sends=[Send(5, sent_at, is_restore=True)])
+    return history(restored, message("m1", 2, 6, due_at=6), Loss(4, back_to))
+
+
 @case("skipped message", {"later_at": 9.9}, {"later_at": 16.1}, {"redriven_at": 20.1})
 def _skipped(later_at=12, redriven_at=15):
     messages = message("m0", 1, 20), message("m1", 2, later_at)
@@ -132,7 +144,13 @@ def _new_message(
     return history(new, paused, Loss(15), Disturbance(stalled_from, stalled_until))
 
 
-@case("repeat of a recent message", {"read_at": 10.1}, {"lost_at": 9.6}, {"sent_at": 20.1})
+@case("repeat without an acknowledgement", {"at": 4.9}, {"at": 5.3}, {"deleted_at": 19.9})
+def _redelivery(at=5.1, deleted_at=21):
+    repeated = message("m0", 1, 5, 20, task="plain", deleted_at=deleted_at)
+    return history(repeated, Disturbance(at, at))
+
+
+@case("repeat of a recent message", {"read_at": 10.1}, {"lost_at": 8.3}, {"sent_at": 20.1})
 def _recent_repeat(lost_at=8, read_at=9, sent_at=9.5):
     sends = [Send(read_at, max(read_at, sent_at))]
     return history(message("m0", 1, 5, 20, task="plain", deleted_at=10, sends=sends), Loss(lost_at))
@@ -177,6 +195,7 @@ def _superseded(lost_at=15, task="merge"):
     {"detected_at": 16.9},
     {"sent_at": 14.9},
     {"read_at": 15.1},
+    {"read_at": -43.6},
     {"task": "merge_once"},
 )
 def _superseded_by_repeat(detected_at=18, read_at=1, sent_at=16.5, task="merge"):
@@ -206,4 +225,6 @@ def test_exemption_applies_inside_its_bounds(name: str) -> None:
     ],
 )
 def test_history_just_outside_the_bounds_is_a_violation(name: str, arguments: dict) -> None:
-    assert check(CASES[name].build(**arguments)).violations
+    violations = check(CASES[name].build(**arguments)).violations
+
+    assert [violation for violation in violations if violation.kind != "late"]

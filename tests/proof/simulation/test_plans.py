@@ -29,6 +29,12 @@ def test_plan_survives_its_text_format() -> None:
         ("wait minutes=1", "line 2: wait has no field 'minutes'"),
         ("wait seconds=soon", "line 2: .*'soon'"),
         ("trap effect=melt", "line 2: effect must be one of .*, got 'melt'"),
+        ("setup workers=0", "line 2: workers must be from 1 to"),
+        ("rollback shard=7", "line 2: shard must be from 0 to 2, got 7"),
+        ("jump seconds=-5", "line 2: seconds must be from 0 to"),
+        ("operate action=reshard", "line 2: reshard needs a value"),
+        ("operate action=purge", "line 2: purge needs a subject"),
+        ("enqueue\nenqueue", "line 3: each message needs a name of its own"),
         ('trap site="SELECT kept', "line 2: No closing quotation"),
     ],
 )

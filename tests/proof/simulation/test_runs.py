@@ -58,6 +58,7 @@ def test_saved_plan_fails_if_it_misses_a_point(tmp_path: Path) -> None:
         "trap": "trap site=renamed_script\nenqueue\nwait",
         "failover": "enqueue\nwait\nrollback site=publish_with count=9",
         "subject": "operate action=cancel subject=m0\nwait",
+        "release": "stall\nrelease",
         "reached": "trap role=sender site=publish_with message=m0\nenqueue\nreach\nflush",
     }
     for name, text in plans.items():
@@ -69,7 +70,7 @@ def test_saved_plan_fails_if_it_misses_a_point(tmp_path: Path) -> None:
 
     assert result.returncode == 1, result.stdout + result.stderr
     failed = re.findall(r"(?m)^FAILED (\w+): outdated plan", result.stdout)
-    assert failed == ["trap", "failover", "subject"]
+    assert failed == ["trap", "failover", "subject", "release"]
 
 
 def test_failure_leaves_a_shrunk_plan_and_a_trace_that_replay(tmp_path: Path) -> None:
@@ -79,14 +80,18 @@ def test_failure_leaves_a_shrunk_plan_and_a_trace_that_replay(tmp_path: Path) ->
         options = ("--profile=order", "--count=50", "--max-failures=1", "--evidence", evidence)
         search = simulate(*options, root=copy)
         [plan] = evidence.glob("*.plan")
-        replay = simulate("--plan", plan, "--evidence", tmp_path / "again", root=copy)
+        trace = plan.with_suffix(".trace")
+        found = trace.read_text()
+        trace.unlink()
+        plan.write_text(f"# My notes.\n{plan.read_text()}")
+        replay = simulate("--plan", plan, "--evidence", evidence, root=copy)
 
     assert search.returncode == replay.returncode == 1, search.stdout + replay.stdout
     assert re.search(r"(?m)^FAILED seed \d+ order: lost: m\d never took effect", search.stdout)
     assert len(re.findall(r"(?m)^[a-z]", plan.read_text())) <= 7
-    trace = plan.with_suffix(".trace")
-    assert re.search(r"web\d/sender +publish_with .*<m\d>", trace.read_text())
-    assert (tmp_path / "again" / trace.name).read_text() == trace.read_text()
+    assert re.search(r"web\d/sender +publish_with .*<m\d>", found)
+    assert trace.read_text() == found
+    assert plan.read_text().startswith("# My notes.")
 
 
 def test_revert_that_no_longer_applies_is_an_error(tmp_path: Path) -> None:

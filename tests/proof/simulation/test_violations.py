@@ -20,6 +20,15 @@ INVALID = {
         "lost",
         history(message("m0", 1), action("drop", 2, until=NEVER, is_refused=True)),
     ),
+    "declined without an expected error": ("lost", history(message("m0", 1, declined_at=2))),
+    "refused cancellation of a waiting task": (
+        "lost",
+        history(message("m0", 1), action("cancel", 2, until=NEVER, is_refused=True)),
+    ),
+    "purged dead letter": (
+        "lost",
+        history(message("m0", 1), action("skip", 2), action("purge", 4)),
+    ),
     "only an older call ran": (
         "lost",
         history(message("m0", 1, 3, task="merge"), message("m1", 2, task="merge")),
@@ -28,6 +37,7 @@ INVALID = {
     "rolled back": ("uncommitted", history(message("m0", 1, 2, committed_at=NEVER))),
     "declined": ("declined", history(message("m0", 1, 3, declined_at=2))),
     "wrong order": ("overtaken", history(message("m0", 1, 4), message("m1", 2, 3))),
+    "overdue": ("overtaken", history(message("m0", 1, 9, due_at=2), message("m1", 3, 4))),
     "superseded once call": (
         "superseded",
         history(message("m0", 1, 2, task="merge_once", superseded_at=3)),
@@ -36,7 +46,11 @@ INVALID = {
         "superseded",
         history(message("m0", 1, 4, task="merge"), message("m1", 2, 3, task="merge")),
     ),
-    "deleted row": ("repeated", history(message("m0", 1, 2, 5, task="plain", deleted_at=4))),
+    "repeat": ("repeated", history(message("m0", 1, 2, 3, task="plain"))),
+    "redriven and purged": (
+        "revived",
+        history(message("m0", 1, 9), action("skip", 2), action("redrive", 4), action("purge", 6)),
+    ),
     "cancelled": ("revived", history(message("m0", 1, 2), action("cancel", 3))),
     "purged": ("revived", history(message("m0", 1, 5), action("purge", 3))),
     "started after a purge": ("revived", history(message("m0", 1, Run(5, 5)), action("purge", 3))),
@@ -50,7 +64,8 @@ INVALID = {
     "pause is never saved": ("unsaved", history(pause(2, is_final=True, saved_at=NEVER))),
     "pause is gone": ("control lost", history(pause(2, is_final=True))),
     "pause is back late": ("late", history(pause(2, is_final=True, settled_at=16))),
-    "restored late": ("late", history(message("m0", 1, 17, sends=[Send(15, 16, is_restore=True)]))),
+    "restored late": ("late", history(message("m0", 1, 18, sends=[Send(16, 17, is_restore=True)]))),
+    "sent late": ("late", history(message("m0", 1, 18, sends=[Send(16, 17)]), ended_at=20)),
     "no reason": ("damaged", history(dead_letter_reasons={"skipped", ""})),
     "broken invariant": ("inconsistent", history(inconsistencies=["a shard has m0 twice"])),
     "row left": ("stuck", history(leftovers=["the row of m0"])),
@@ -61,9 +76,11 @@ VALID = {
     "concurrent transactions": history(message("m0", 1, 5, committed_at=3), message("m1", 2, 4)),
     "delayed": history(message("m0", 1, 5, due_at=5), message("m1", 2, 3)),
     "brought forward": history(message("m0", 1, 4, due_at=9), action("reschedule", 2, due_at=4)),
-    "declined": history(message("m0", 1, Run(2, 2), declined_at=3)),
+    "declined": history(message("m0", 1, Run(2, 2, has_declined=True), declined_at=3)),
+    "asked to stop": history(
+        message("m0", 1, leased_at=2), action("cancel", 2, until=NEVER, is_refused=True)
+    ),
     "merged": history(message("m0", 1, task="merge"), message("m1", 2, 3, task="merge")),
-    "redelivered": history(message("m0", 1, 2, 3, task="plain", deleted_at=4)),
     "cancelled": history(message("m0", 1), action("cancel", 2)),
     "claimed before a purge": history(message("m0", 1, Run(2, 2, 6)), action("purge", 3)),
     "dead during a purge": history(
