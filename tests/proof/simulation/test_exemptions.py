@@ -200,7 +200,10 @@ def _superseded(lost_at=15, task="merge"):
 )
 def _superseded_by_repeat(detected_at=18, read_at=1, sent_at=16.5, task="merge"):
     older = message("m0", 1, 17, task=task, sends=[Send(read_at, sent_at)])
-    return history(older, message("m1", 16, task=task), Loss(15), loss_detected_at=[detected_at])
+    stall = Disturbance(read_at, sent_at)
+    return history(
+        older, message("m1", 16, task=task), stall, Loss(15), loss_detected_at=[detected_at]
+    )
 
 
 @pytest.mark.parametrize("exemption", EXEMPTIONS, ids=lambda exemption: exemption.name)
