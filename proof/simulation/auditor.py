@@ -85,7 +85,7 @@ class Auditor:
         now_ms = round((EPOCH + shard.get_time()) * 1000) + MAX_TRIAL_MS
         yield from invariants.check_shard(world.history, tables, restored)
         yield from invariants.compare_restored(
-            world.history, ids, contents, restored, now_ms=now_ms
+            world.history, ids, contents, restored, now_ms=now_ms, is_paged=bool(world.setup.page)
         )
 
     def _restore(self, groups: Sequence[str], layout: str) -> None:

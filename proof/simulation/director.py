@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Callable
 from functools import partial
 
@@ -174,6 +175,9 @@ class Director:
                 reshard(world.shard_count, allow_previous=False)
             except GroupQueueError as error:
                 world.note(f"reshard raised {error!r}")
+                if advice := re.search(r"finish it first with .* --to (\d)", str(error)):
+                    with contextlib.suppress(GroupQueueError):
+                        reshard(int(advice[1]), allow_previous=True)
                 self._scheduler.sleep(2)
             else:
                 break

@@ -137,12 +137,12 @@ def _was_running_during_loss(history: History, violation: Violation) -> bool:
 @_exemption(
     "cancelled repeat",
     "reference/tasks.md",
-    "`cancel()` can also return `True` for a task that has already run, if a loss repeats it.",
+    "`cancel()` can also return `True` for a task that has already run, if a loss would repeat it.",
 )
 def _is_repeat_cancelled(history: History, violation: Violation) -> bool:
-    """One of the exemptions for repeats would apply to a claim at the end of the cancellation."""
+    """The loss falls between the run and the cancellation's end, and could have repeated it."""
     return any(
-        _is_recent_repeat(history, message, run, action.returned_at)
+        _is_row_left_by_loss(history, message, run, action)
         or _has_stalled_send(history, message, action.returned_at)
         or _is_in_snapshot(history, message, action.returned_at)
         for message, run, action in _list_returns(history, violation)
@@ -274,7 +274,11 @@ def _was_lost_before_deletion(history: History, violation: Violation) -> bool:
     """The loss came soon after the run, and the message was sent again before its row was gone."""
     match violation:
         case Violation("repeated", _, Message() as message, Run() as run, previous=Run() as first):
-            return _is_recent_repeat(history, message, first, run.claimed_at)
+            return any(
+                loss.at < send.read_at < message.deleted_at and send.at < run.claimed_at
+                for loss in _list_early_losses(history, first, run.claimed_at)
+                for send in message.sends
+            )
     return False
 
 
@@ -415,17 +419,18 @@ def _is_restored_for_good(history: History, message: Message, action: Action) ->
     return was_due or any(action.began_at < other.last_call_at for other in changes)
 
 
-def _is_recent_repeat(history: History, message: Message, run: Run, at: float) -> bool:
-    """Return whether a message was sent again by some time, after a loss that followed its run."""
+def _list_early_losses(history: History, run: Run, at: float) -> list[Loss]:
+    """Return the losses before some time that have left the relay no time to note a run's end."""
     deadline = min(run.reported_at, at) + RECENT_SECONDS
     for period in sorted(history.disturbances):
         if period.began_at < deadline:  # The relay may have to catch up first.
             deadline = max(deadline, period.ended_at + MAX_RESTORE_SECONDS)
-    return any(
-        loss.at < deadline and loss.at < send.read_at < message.deleted_at and send.at < at
-        for loss in history.losses
-        for send in message.sends
-    )
+    return [loss for loss in history.losses if loss.at < min(deadline, at)]
+
+
+def _is_row_left_by_loss(history: History, message: Message, run: Run, action: Action) -> bool:
+    losses = _list_early_losses(history, run, action.returned_at)
+    return any(run.claimed_at < loss.ended_at and loss.at < message.deleted_at for loss in losses)
 
 
 def _has_stalled_send(history: History, message: Message, at: float) -> bool:

@@ -46,7 +46,7 @@ def check_shard(history: History, tables: Tables, shard: Contents) -> Iterator[s
             yield f"a shard has the id of {message.name}, but not the message"  # Invariant 1.
         if held[message.id] and message.id in row_ids and not has_id:
             yield f"a shard has {message.name}, which has a row, but not its id"  # Invariant 4.
-        if held[message.id] > 1 and message.id in row_ids:
+        if held[message.id] > 1 and message.id in row_ids and not _may_move_twice(history):
             yield f"a shard has {message.name} twice"
 
     names = _get_names(history)
@@ -78,7 +78,13 @@ def list_settled_ids(history: History, tables: Tables, shard: Contents) -> set[s
 
 
 def compare_restored(
-    history: History, ids: set[str], shard: Contents, restored: Contents, *, now_ms: int
+    history: History,
+    ids: set[str],
+    shard: Contents,
+    restored: Contents,
+    *,
+    now_ms: int,
+    is_paged: bool = False,
 ) -> Iterator[str]:
     """Check that restoring an empty server has given some messages the state that they have now."""
     names = _get_names(history)
@@ -102,7 +108,9 @@ def compare_restored(
         # Redriven messages wait behind a message in flight, but precede it after a loss.
         if len(old_ids) > 1 and copies[old_ids[1]].order:
             new_ids.remove(old_ids.pop(0))
-        if old_ids != new_ids:
+        swapped = set(itertools.combinations(old_ids, 2)) - set(itertools.combinations(new_ids, 2))
+        # Rows that don't fit in one page are kept by key, which may not be the order of commits.
+        if any(not (is_paged and _have_overlapped(history, pair)) for pair in swapped):
             old, new = (", ".join(names[id] for id in order) for order in (old_ids, new_ids))
             yield f"a restore would change the order {old} to {new}"
 
@@ -118,6 +126,23 @@ def _sort(messages: Sequence[Stored]) -> list[Stored]:
 
 def _is_intact(shard: Contents, row: KeptRow) -> bool:
     return shard.positions.get(row.id) == row.position and row.group not in shard.restoring
+
+
+def _may_move_twice(history: History) -> bool:
+    """Return whether an older state may hold messages that resharding has already moved."""
+    return any(
+        loss.back_to is not None and action.kind == "reshard" and action.began_at < loss.ended_at
+        for loss in history.losses
+        for action in history.actions
+    )
+
+
+def _have_overlapped(history: History, ids: Sequence[str]) -> bool:
+    """Return whether two messages come from transactions that were open at the same time."""
+    first, second = (message for message in history.messages.values() if message.id in ids)
+    return first.transaction != second.transaction and max(
+        first.enqueued_at, second.enqueued_at
+    ) < min(first.committed_at, second.committed_at)
 
 
 def _may_be_finished(history: History, message: Message) -> bool:

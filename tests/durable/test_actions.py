@@ -406,3 +406,20 @@ def test_loss_before_the_commit_is_logged_if_the_action_cannot_be_recorded(
     assert errors == ([] if is_kept else [ServerUnavailable])
     relay()
     assert dead_payloads() == ([0] if is_kept else [])
+
+
+@pytest.mark.parametrize("keeps_leased", [False, True])
+def test_purge_that_arrives_late_deletes_no_newer_message(*, keeps_leased: bool) -> None:
+    leased_id, _waiting_id = publish_range(2)
+    assert get_transport().claim("worker", 3600)
+    kept_ids: set[str] | None = set() if keeps_leased else None
+    call = calls.operations.purge(get_queue().prefix, ["group"], kept_ids=kept_ids)
+    reply = get_transport().perform(call)
+    publish("t", "newer", group="group")
+    if kept_ids:
+        kept_ids.clear()
+
+    assert get_transport().perform(call) == reply
+
+    assert payloads() == ([0, "newer"] if keeps_leased else ["newer"])
+    assert kept_ids == ({leased_id} if keeps_leased else None)

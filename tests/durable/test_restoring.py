@@ -357,6 +357,17 @@ def test_dead_letter_is_restored_as_it_was(configure, snapshots) -> None:
     assert payloads() == []
 
 
+def test_dead_letter_from_a_clock_that_was_ahead_can_be_redriven(snapshots) -> None:
+    get_queue().skip("group", publish("t", 0, group="group"))
+    row = KeptMessage.objects.get()
+    row.dead = bytes(row.dead).replace(b"died 13 1", b"died 13 2")
+    row.save()
+    snapshots.flush()
+    relay()
+
+    assert get_queue().redrive() == 1
+
+
 @pytest.mark.usefixtures("no_cleanup")
 def test_dead_letter_that_was_lost_before_its_row_was_marked_runs_again(
     configure, snapshots

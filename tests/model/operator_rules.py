@@ -310,7 +310,7 @@ class OperatorRules(BaseRules):
         )
         names = names[: 1 + variant % 2]
         call = calls.operations.purge(self.prefix, names)
-        self._assert_applied_per_send(call, lambda: self.model.purge(names), lose_reply=lose_reply)
+        self._assert_applied_once(call, self.model.purge(names), lose_reply=lose_reply)
 
     def _change_rate(self, target_index: int, variant: int, *, lose_reply: bool) -> None:
         """Set or clear a rate override."""

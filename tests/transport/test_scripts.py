@@ -398,8 +398,8 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         [],
     ),
     "purge": (
-        calls.operations.purge("prefix", ["group-1", "group-2"], kept_ids=set()),
-        {"leased": "keep", "count": 2},
+        calls.operations.purge("prefix", ["group-1", "group-2"], kept_ids=set(), operation="op"),
+        {"leased": "keep", "operation": "op", "count": 2},
         [{"group": "group-1"}, {"group": "group-2"}],
     ),
     "explain": (

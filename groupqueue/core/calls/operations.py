@@ -161,7 +161,7 @@ class PurgeResult(NamedTuple):
 
 
 def purge(
-    prefix: str, groups: Sequence[str], *, kept_ids: set[str] | None = None
+    prefix: str, groups: Sequence[str], *, kept_ids: set[str] | None = None, operation: str = ""
 ) -> ScriptCall[PurgeResult]:
     """Delete all messages of up to 100 groups.
 
@@ -175,7 +175,12 @@ def purge(
 
     validate_batch_size(groups, MAX_PURGED_PER_CALL, "groups")
     leased = "delete" if kept_ids is None else "keep"
-    arguments: list[Argument] = [leased, len(groups), *map(encode_name, groups)]
+    arguments: list[Argument] = [
+        leased,
+        operation or new_id(),
+        len(groups),
+        *map(encode_name, groups),
+    ]
     return ScriptCall(
         "purge",
         prefix,

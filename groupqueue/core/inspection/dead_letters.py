@@ -285,6 +285,9 @@ def _decode_dead_letter(entry: bytes, pairs: list[bytes], codec: Codec) -> DeadL
     # Tolerate missing fields, since another client may have written the entry.
     fields = dict(zip(pairs[::2], pairs[1::2], strict=True))
     entry_id = decode_text(entry)
+    entry_ms = entry_sort_key(entry_id)[0]
+    # `died` may come from a server whose clock was ahead. Cutoffs by time would then miss it.
+    died_ms = min(decode_int(fields.get(b"died")) or entry_ms, entry_ms)
     redriven, _, rest = fields.get(b"redriven", b"").partition(b" ")
     first_ms, _, first_order = rest.partition(b" ")
     order = decode_int(first_order) or decode_int(fields.get(b"order"))
@@ -298,7 +301,7 @@ def _decode_dead_letter(entry: bytes, pairs: list[bytes], codec: Codec) -> DeadL
         error=decode_text(error),
         deliveries=decode_int(fields.get(b"deliveries")),
         failures=decode_int(fields.get(b"failures")),
-        died_at=from_epoch_ms(decode_int(fields.get(b"died")) or entry_sort_key(entry_id)[0]),
+        died_at=from_epoch_ms(died_ms),
         message=decode_message(fields.get(b"element", b""), codec),
         traceback=decode_text(fields.get(b"traceback", b"")),
         redriven=decode_int(redriven),

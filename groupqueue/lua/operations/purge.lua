@@ -1,13 +1,15 @@
 -- purge: delete all messages of the given groups, or all that aren't leased.
 -- FLAGS allow-oom
--- KEYS[1] prefix  routing key of the shard
--- ARGV[1] leased  keep | delete  what happens to leased messages and their leases; for keep, see record_purged
--- ARGV[2] count   integer        number of groups, 1..100
+-- KEYS[1] prefix     routing key of the shard
+-- ARGV[1] leased     keep | delete  what happens to leased messages and their leases; for keep, see record_purged
+-- ARGV[2] operation  string         unique id, used to detect retries
+-- ARGV[3] count      integer        number of groups, 1..100
 -- then per group: group
 -- Reply {groups with deleted messages, messages deleted, {id of a leased message that was kept, …}}
 -- Invariants: lists are deleted with UNLINK, which does not block the server. Settling a purged message
 -- returns "stale". Pauses are kept. A call scans 1,000 holding messages across all groups; any other records are
--- removed when they are due. It deletes at most 1,000 subgroups, so the caller repeats it for more.
+-- removed when they are due. It deletes at most 1,000 subgroups, so the caller repeats it for more. A retry gets
+-- the first call's counts, so that a request that arrives late can't delete newer messages.
 --
 -- A holding message was published with `hold`: it waits in its group's list, and blocks the group until it is due. A
 -- subgroup holds one started message of a concurrent group, and `places:<group>` maps each subgroup to its slot state;
@@ -25,11 +27,14 @@
 --@include count_leased
 --@include record_purged
 --@include delete_behind_lease
+--@include format_int
+--@include record_call
 local MAX_SCANNED = 1000
 
 local keeps_leased = ARGV[1] == "keep"
-local count = tonumber(ARGV[2])
-local groups = { unpack(ARGV, 3, count + 2) }
+local operation = ARGV[2]
+local count = tonumber(ARGV[3])
+local groups = { unpack(ARGV, 4, count + 3) }
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused",
   "scheduled", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
@@ -87,6 +92,25 @@ local function purge_group(group)
   return deleted
 end
 
+-- Append the ids of the leased messages of a group or subgroup to `kept_ids`.
+local function list_leased(name)
+  for index = 0, count_leased(shard, name) - 1 do
+    local element = read("LINDEX", prefix .. ":q:" .. name, format_int(index))
+    if element then table.insert(kept_ids, string.sub(element, 1, ID_LENGTH)) end
+  end
+end
+
+-- The record of a call must be a number. Its first three digits count the groups, and the rest the messages.
+local earlier_groups, earlier_messages = string.match(read("GET", prefix .. ":publisher:" .. operation) or "",
+  "^(%d%d%d)(%d+)$")
+if earlier_groups then
+  for _, group in ipairs(keeps_leased and groups or {}) do
+    list_leased(group)
+    for _, subgroup in ipairs(get_subgroups(shard, group)) do list_leased(subgroup) end
+  end
+  return { tonumber(earlier_groups), tonumber(earlier_messages), kept_ids }
+end
+
 -- Check the type of every list before the first write.
 for _, group in ipairs(groups) do read("LLEN", prefix .. ":q:" .. group) end
 
@@ -99,4 +123,5 @@ for _, group in ipairs(groups) do
 end
 if shard.size.holding > 0 then delete_holds() end
 increment_stat(shard, "purged", messages)
+record_call(shard, operation, string.format("%03d", non_empty_groups) .. format_int(messages))
 return { non_empty_groups, messages, kept_ids }

@@ -288,10 +288,10 @@ async def test_purge_deletes_group_state_but_keeps_a_paused_group_paused(shard: 
 
 async def test_purging_empty_group_is_noop(shard: Shard):
     await pause(shard)
-    before = shard.dump()
+    before = shard.dump(without="publisher")
 
     assert await purge(shard, "group", "unknown") == (0, 0)
-    assert shard.dump() == before
+    assert shard.dump(without="publisher") == before
 
 
 async def test_purge_invalidates_lease(shard: Shard):

@@ -318,7 +318,7 @@ async def _release(shard: Shard) -> Operation:
 async def _purge(shard: Shard) -> Operation:
     await _two_leases(shard)
     return lambda: shard.transport.perform(
-        calls.operations.purge(shard.prefix, ["first", "second"])
+        calls.operations.purge(shard.prefix, ["first", "second"], operation="p")
     )
 
 
@@ -644,7 +644,7 @@ CASES = {
     "withdraw": Case("withdraw", _withdraw, ("relayed:db", "publisher:p")),
     "set_tier": Case("set_tier", _set_tier, ("q:second",)),
     "release": Case("release", _release, ("q:second", "lock:second", "publisher:p")),
-    "purge": Case("purge", _purge, ("q:second",)),
+    "purge": Case("purge", _purge, ("q:second", "publisher:p")),
     "explain": Case("explain", _explain, ("q:second", "lock:second")),
     "peek": Case("peek", _peek, ("q:second",)),
     "letters": Case("letters", _letters),
