@@ -4,18 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from typing import Any
 
 from django.db import connections
 
+from groupqueue import get_queue
+from groupqueue.core.calls import ScriptCall
 from groupqueue.core.shard_layout import Layout
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox.durable.restoring import Restorer
 from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.transport.connections import get_transport
-from proof.simulation import invariants
+from proof.simulation import controls, invariants
+from proof.simulation.history import NEVER
 from proof.simulation.scheduler import Process
 from proof.simulation.servers import EPOCH
 from proof.simulation.shards import Shard
+from proof.simulation.steps import RATE_PREFIX, TOPIC, WHOLE_QUEUE
 from proof.simulation.stores import Contents, Tables, read_shard, read_tables
 from proof.simulation.workers import QUEUE
 from proof.simulation.world import World
@@ -72,32 +77,58 @@ class Auditor:
         world = self._world
         ids = invariants.list_settled_ids(world.history, tables, contents)
         rows = [row for row in tables.kept if row.id in ids]
-        state = (contents.layout, *((row.id, row.position, row.changed_us) for row in rows))
+        in_force = [
+            control
+            for control in world.history.controls
+            if control.is_set and control.saved_at < control.replaced_at == NEVER
+            if controls.is_set_on(shard, shard.primary, control.subject)
+        ]
+        changes = [(row.id, row.position, row.changed_us) for row in rows]
+        state = (contents.layout, len(in_force), *changes)
         if not rows or state in self._tried:
             return
         self._tried.add(state)
         world.counts["trial restores"] += 1
+        groups = sorted({row.group for row in rows})
         try:
-            self._restore(sorted({row.group for row in rows}), contents.layout)
+            yield from self._restore(shard, tables, groups, contents.layout)
         except GroupQueueError as error:
             yield f"a restore would raise {error!r}"
         restored = read_shard(shard.spare, shard.prefix)
         now_ms = round((EPOCH + shard.get_time()) * 1000) + MAX_TRIAL_MS
-        yield from invariants.check_shard(world.history, tables, restored)
         yield from invariants.compare_restored(
             world.history, ids, contents, restored, now_ms=now_ms, is_paged=bool(world.setup.page)
         )
+        for control in in_force:
+            subject = control.subject.removeprefix(RATE_PREFIX)
+            is_needed = subject in (*groups, WHOLE_QUEUE, TOPIC)
+            if is_needed and not controls.is_set_on(shard, shard.spare, control.subject):
+                yield f"a restore would omit the control of {control.subject}"
 
-    def _restore(self, groups: Sequence[str], layout: str) -> None:
-        """Restore groups on the shards' spare servers."""
+    def _restore(
+        self, shard: Shard, tables: Tables, groups: Sequence[str], layout: str
+    ) -> list[str]:
+        """Restore groups on the spare server. Return what is wrong after any of the calls."""
         world = self._world
-        for shard in world.active_shards:
-            shard.spare.load([])
+        for other in world.shards:
+            other.spare.load([])
             if layout:
-                shard.spare.call("layout", ["SET", f"{shard.prefix}:layout", layout])
+                other.spare.call("layout", ["SET", f"{other.prefix}:layout", layout])
+        found: list[str] = []
+
+        def perform(call: ScriptCall[Any]) -> Any:
+            reply = get_transport().perform(call)
+            if call.script == "restore":
+                contents = read_shard(shard.spare, shard.prefix)
+                found.extend(invariants.check_shard(world.history, tables, contents))
+            return reply
+
         process = self._processes.setdefault(layout, Process("auditor", is_auditor=True))
         with world.scheduler.impersonate(process):
             try:
-                Restorer(KeptRows(QUEUE, "default")).restore_now(groups, get_transport().perform)
+                Restorer(KeptRows(QUEUE, "default")).restore_now(groups, perform)
             finally:
                 connections["default"].close()
+            faults = get_queue().check_integrity().faults
+        found += [f"the fault {fault.code}" for fault in faults if fault.level == "error"]
+        return [f"during a restore: {text}" for text in found]

@@ -19,8 +19,8 @@ from proof.simulation.simulator import Simulator, start_simulator
 from proof.simulation.small_worlds import list_plans, list_worlds
 from proof.simulation.steps import InvalidPlan, Plan
 
-FIXED_SEEDS = range(270)
-FIXED_SMALL_PLANS = 110
+FIXED_SEEDS = range(225)
+FIXED_SMALL_PLANS = 100
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

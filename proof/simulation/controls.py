@@ -6,7 +6,9 @@ A control's *subject* is a group that is paused, `*` for a stop, `topic` for a p
 
 from __future__ import annotations
 
-from proof.simulation.database import TABLES
+import json
+
+from proof.simulation.database import NAME, TABLES
 from proof.simulation.history import Control
 from proof.simulation.shards import Primary, Shard
 from proof.simulation.steps import RATE_PREFIX, TOPIC, WHOLE_QUEUE
@@ -17,13 +19,14 @@ _META_FIELDS = {WHOLE_QUEUE: "stopped", TOPIC: "topics"}
 _MIRROR_LETTERS = {WHOLE_QUEUE: "S", TOPIC: "N"}
 
 
-def is_set_on(shard: Shard, primary: Primary, subject: str) -> bool:
-    """Return whether a server has a control."""
+def is_set_on(shard: Shard, primary: Primary, subject: str, mark: str = "") -> bool:
+    """Return whether a server has a control. A rate limit must also contain `mark`."""
     if subject in _META_FIELDS:
         return bool(primary.read("HGET", f"{shard.prefix}:meta", _META_FIELDS[subject]))
     if subject.startswith(RATE_PREFIX):
         group = subject.removeprefix(RATE_PREFIX)
-        return bool(primary.read("HEXISTS", f"{shard.prefix}:rates", group))
+        rate = primary.read("HGET", f"{shard.prefix}:rates", group)
+        return rate is not None and mark in rate.decode()
     return b"paused" in (primary.read("HGET", f"{shard.prefix}:paused", subject) or b"")
 
 
@@ -35,7 +38,8 @@ def is_set_elsewhere(world: World, shard: Shard, subject: str) -> bool:
 
 def is_in_force(world: World, control: Control) -> bool:
     """Return whether Redis agrees with a control."""
-    found = [is_set_on(shard, shard.primary, control.subject) for shard in world.active_shards]
+    mark = control.mark if control.is_set else ""
+    found = [is_set_on(s, s.primary, control.subject, mark) for s in world.active_shards]
     if not control.is_set:
         return not any(found)
     return all(found) if control.subject in _META_FIELDS else any(found)
@@ -50,8 +54,24 @@ def is_mirrored(world: World, control: Control) -> bool:
         names = [f"R{subject.removeprefix(RATE_PREFIX)}"]
     else:
         names = [f"P{subject}"]
-    mirror = dict(world.database.select(f"SELECT name, value FROM {TABLES['state']}"))  # noqa: S608
+    mirror = _read_mirror(world)
     values = [mirror.get(name.encode(), "") for name in names]
     if control.is_set:
         return all(control.mark in value for value in values)
     return not any(values)
+
+
+def has_saved_tokens(world: World) -> bool:
+    """Return whether each shard has its saved mirror token, so that no restore is outstanding."""
+    mirror = _read_mirror(world)
+    for number, shard in enumerate(world.active_shards):
+        stored = shard.primary.read("HGET", f"{shard.prefix}:meta", f"controls {NAME}") or b""
+        token, *_ = json.loads(mirror.get(f"T{number}".encode(), '["none"]'))
+        if token not in stored.decode().split():
+            return False
+    return True
+
+
+def _read_mirror(world: World) -> dict[bytes, str]:
+    query = f"SELECT name, value FROM {TABLES['state']}"  # noqa: S608
+    return dict(world.database.select_cached(query))

@@ -241,10 +241,16 @@ class Director:
         if rows:
             return [f"the row of {message.name}" for message in rows]
         leftovers = [f"a lease of {w.process.name}" for w in self._workers.values() if w.is_busy]
+        patterns = ["q:*", "scheduled", "changes:*"]
+        # A purge only finds ids by their rows, which a message from an older state may lack.
+        if all(action.kind != "purge" for action in world.history.actions):
+            patterns.append("kept:*")
         for shard in world.active_shards:
-            for pattern in ("q:*", "scheduled"):
+            for pattern in patterns:
                 keys = shard.primary.read("KEYS", f"{shard.prefix}:{pattern}")
                 leftovers += sorted(f"the key {key!r}" for key in keys)
             if shard.primary.read("XLEN", f"{shard.prefix}:dead"):
                 leftovers.append("a dead letter")
+        if world.history.controls and not controls.has_saved_tokens(world):
+            leftovers.append("a shard without its mirror token")
         return leftovers

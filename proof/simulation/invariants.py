@@ -14,8 +14,9 @@ from proof.simulation.history import NEVER, History, Message
 from proof.simulation.stores import Contents, KeptRow, Stored, Tables
 from proof.simulation.violations import list_removals
 
-EXPIRY_TOLERANCE_MS = 1000
-"""Each sender converts a commit time to the server's clock with its own estimate of the offset."""
+# Each sender estimates the server's clock for itself, and a stream's ids never go back.
+IMPRECISE_FIELDS = ("expires_ms", "died_ms")
+TOLERANCE_MS = 1000
 
 
 def check_tables(history: History, tables: Tables) -> Iterator[str]:
@@ -95,11 +96,10 @@ def compare_restored(
         if stored.id not in copies:
             yield f"a restore would omit {names[stored.id]}"
             return
-        copy = copies[stored.id]
-        if abs(copy.expires_ms - stored.expires_ms) <= EXPIRY_TOLERANCE_MS:
-            copy = copy._replace(expires_ms=stored.expires_ms)
-        for name, old, new in zip(Stored._fields, stored, copy, strict=True):
-            if old != new:
+        for name in Stored._fields:
+            old, new = getattr(stored, name), getattr(copies[stored.id], name)
+            is_close = name in IMPRECISE_FIELDS and abs(old - new) <= TOLERANCE_MS
+            if old != new and not is_close:
                 yield f"a restore would change the {name} of {names[stored.id]} from {old} to {new}"
 
     for group in sorted({stored.group for stored in before if not stored.width}):

@@ -90,7 +90,8 @@ class Operator:
     def _pause(self) -> None:
         subject = self._step.subject
         previous = self._get_control()
-        if previous and previous.is_set and previous.saved_at < NEVER:
+        is_saved = previous and previous.is_set and previous.saved_at < NEVER
+        if is_saved and not subject.startswith(RATE_PREFIX):  # Only a rate limit can be replaced.
             return
         control = self._add_control(is_set=True)
         if subject == WHOLE_QUEUE:

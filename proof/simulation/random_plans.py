@@ -209,10 +209,12 @@ class _Generator:
             seed=seed,
             warmup=rng.choice([0, 1.4, 1.4, 1.4]),
             page=page,
+            checking=rng.choice(["cover", "cover", "cover", "mark"]),
             retention=RETENTION_SECONDS if profile == "pruning" else 0,
         )
-        self._groups = ["a", "b", "c"][: 3 if self._is_sharded else rng.choice([1, 1, 2])]
-        other = rng.choice([WHOLE_QUEUE, WHOLE_QUEUE, TOPIC, f"{RATE_PREFIX}a"])
+        # With two shards, "e" and "f" are on the second. With three, "a" and "f" are on the third.
+        self._groups = ["e", "f", "a"] if self._is_sharded else ["a", "b"][: rng.choice([1, 1, 2])]
+        other = rng.choice([WHOLE_QUEUE, WHOLE_QUEUE, TOPIC, RATE_PREFIX + self._groups[0]])
         self._controls = [*self._groups, other]
         self._task = cast("TaskName", rng.choice(self._profile.tasks.split()))
         self._losses = rng.choice(

@@ -25,7 +25,7 @@ from proof.simulation.checker import Verdict, check
 from proof.simulation.scheduler import Livelock, Process
 from proof.simulation.servers import Servers, start_servers
 from proof.simulation.steps import Plan, Setup
-from proof.simulation.world import PROGRAMMING_ERRORS, Point, World
+from proof.simulation.world import Point, World
 
 QUEUE_SETTINGS = {
     "CONNECTION": "unix:///simulated",  # A call that bypasses the seams fails.
@@ -62,11 +62,19 @@ class Simulator:
         _set_up_project(servers)
         # These modules need Django's settings.
         from proof.simulation import director  # noqa: PLC0415
-        from proof.simulation.seams import clock, page_sizes, redis, threads, variables  # noqa: PLC0415
+        from proof.simulation.seams import (  # noqa: PLC0415
+            clock,
+            errors,
+            page_sizes,
+            redis,
+            threads,
+            variables,
+        )
 
         _import_product()
         redis.install(servers.redis)
         clock.install()
+        errors.install()
         threads.install()
         self._director_class = director.Director
         self._page_sizes = page_sizes.PageSizes()
@@ -138,8 +146,7 @@ class _LogWatcher(logging.Handler):
             world.note(f"log: {record.getMessage().splitlines()[0]}")
         logged: list[Any] = [record.exc_info[1]] if record.exc_info else list(record.args or ())
         for error in logged:
-            if isinstance(error, PROGRAMMING_ERRORS):
-                world.record_error(error)
+            world.record_if_bug(error)
 
 
 def _get_queue_settings(setup: Setup) -> dict[str, Any]:

@@ -57,6 +57,8 @@ class Setup:
     """Replaces the product's page sizes, so that a few messages fill several pages."""
     retention: float = 0.0
     """Replaces INBOX_RETENTION."""
+    checking: Literal["cover", "mark"] = "cover"
+    """With `mark`, the relay marks each checked row, as it does on MySQL and SQLite."""
     undurable: int = 0
     """How many of the workers lack DURABLE. Only for saved plans."""
 

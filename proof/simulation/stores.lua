@@ -3,7 +3,7 @@
 -- Reply {{name without the prefix, contents}, …}
 local NAMES = {
   q = true, scheduled = true, dead = true, prio = true, wide = true, dedup = true, redriven = true,
-  kept = true, restoring = true, changes = true, meta = true, layout = true,
+  kept = true, restoring = true, changes = true, meta = true, layout = true, doomed = true,
 }
 local READERS = {
   string = function(key) return redis.call("GET", key) end,

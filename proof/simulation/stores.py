@@ -68,6 +68,9 @@ class Stored(NamedTuple):
     """Only set while it's scheduled."""
     dead: Mapping[str, str] | None = None
     """The other fields of its dead letter, if it is one."""
+    died_ms: int = 0
+    failed_head: str = ""
+    """Only set while it waits to be dead-lettered behind that message."""
     order: str = ""
     """Only set if it was redriven to the front."""
     expires_ms: int = 0
@@ -114,12 +117,16 @@ def read_shard(primary: Primary, prefix: str) -> Contents:
 def _list_messages(keys: Mapping[str, Any]) -> Iterator[Stored]:
     tiers = _to_dict(keys.get("prio"))
     widths = _to_dict(keys.get("wide"))
+    dooms = _to_dict(keys.get("doomed"))
     for name, elements in keys.items():
         if name.startswith("q:"):
             queue = name.removeprefix("q:")
             group, _, _subgroup = queue.partition("\xff")
-            for element in elements:
-                yield _parse(element, group, tiers.get(queue, ""), width=int(widths.get(group, 0)))
+            width = int(widths.get(group, 0))
+            doomed_count, failed_head = dooms.get(queue, "0 -").split()
+            for index, element in enumerate(elements):
+                head = failed_head if index < int(doomed_count) else ""
+                yield _parse(element, group, tiers.get(queue, ""), width=width, failed_head=head)
 
     scheduled = _to_dict(keys.get("scheduled:data"))
     for message_id, due_ms in _to_dict(keys.get("scheduled")).items():
@@ -127,10 +134,12 @@ def _list_messages(keys: Mapping[str, Any]) -> Iterator[Stored]:
         tier, width, end = data[1], int(data[2:6]), 10 + int(data[6:10])
         yield _parse(data[end:], data[10:end], tier, width=width, due_ms=int(float(due_ms)))
 
-    for _entry, values in keys.get("dead", ()):
+    for entry, values in keys.get("dead", ()):
         fields = _to_dict(values)
-        fields.pop("died", None)  # Only a restored or moved entry needs it.
-        yield _parse(fields.pop("element"), fields.pop("group"), fields.pop("tier"), dead=fields)
+        # Only a restored or moved entry needs the field.
+        died_ms = int(fields.pop("died", entry.partition("-")[0]))
+        element, group, tier = (fields.pop(name) for name in ("element", "group", "tier"))
+        yield _parse(element, group, tier, dead=fields, died_ms=died_ms)
 
 
 def _parse(element: str, group: str, tier: str, **details: Any) -> Stored:

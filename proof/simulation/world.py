@@ -154,6 +154,11 @@ class World:
         except (GroupQueueError, db.Error) as error:
             self.verify_cause(error)
 
+    def record_if_bug(self, error: object) -> None:
+        """Note an exception that the product has caught, unless a fault may explain it."""
+        if isinstance(error, PROGRAMMING_ERRORS) and not self.scheduler.is_over:
+            self.record_error(error)
+
     def perform(self, call: Call, run: Callable[[], T]) -> T:
         """Make a call for the current actor, with its latency and any trap that waits for it."""
         actor = get_actor()

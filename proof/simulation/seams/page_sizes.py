@@ -8,7 +8,7 @@ from groupqueue.outbox import queries
 from groupqueue.outbox.durable.rows import KeptRows
 from proof.simulation.seams.replacing import list_globals
 
-NAMES = ("MAX_BATCH_ROWS", "MAX_KEPT_PER_CALL")
+NAMES = ("MAX_BATCH_ROWS", "MAX_KEPT_PER_CALL", "ROWS_PER_QUERY")
 
 
 class PageSizes:

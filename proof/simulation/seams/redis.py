@@ -27,7 +27,7 @@ SILENT_SCRIPTS = {
     "changes", "check_kept", "heartbeat", "layout", "mark", "read_controls", "record_task", "relay",
     "renew", "report_metrics",
 }  # fmt: skip
-_JOURNAL_PAGE_SIZES = re.compile(r"(?m)^(local (?:PAGE|CHUNK)_SIZE = )\d+$")
+_JOURNAL_PAGE_SIZES = re.compile(r"(local (?:PAGE|CHUNK)_SIZE = )\d+")
 
 _script_names: dict[str, str] = {}
 """By SHA."""

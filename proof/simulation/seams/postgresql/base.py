@@ -17,6 +17,7 @@ from django.db.backends.postgresql import base
 from psycopg.pq import ExecStatus, TransactionStatus
 
 from groupqueue.database import query_timeouts
+from groupqueue.outbox.durable import checkpoints
 from groupqueue.transport.deadlines import is_past_deadline, limit_timeout
 from proof.simulation import observers
 from proof.simulation.database import CachedResult, Result
@@ -262,6 +263,11 @@ def install(connection: Any) -> None:
     connection.settings_dict["ENGINE"] = __package__
     # Only a wait for a lock can time out, and `Cursor` handles that without the monitor's thread.
     query_timeouts._Monitor.add = lambda _timeout: None  # type: ignore[method-assign, assignment]
+
+    get_final_key = checkpoints.get_final_key
+    checkpoints.get_final_key = lambda rows: (
+        get_final_key(rows) if World.current.setup.checking == "cover" else 0
+    )
 
 
 def _find_caller() -> str:
