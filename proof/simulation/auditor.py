@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
@@ -17,7 +18,7 @@ from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.transport.connections import get_transport
 from proof.simulation import controls, invariants
 from proof.simulation.history import NEVER
-from proof.simulation.scheduler import Process
+from proof.simulation.scheduler import Livelock, Process
 from proof.simulation.servers import EPOCH
 from proof.simulation.shards import Shard
 from proof.simulation.steps import RATE_PREFIX, TOPIC, WHOLE_QUEUE
@@ -25,6 +26,7 @@ from proof.simulation.stores import Contents, Tables, read_shard, read_tables
 from proof.simulation.workers import QUEUE
 from proof.simulation.world import World
 
+MAX_TRIAL_CALLS = 100
 MAX_TRIAL_MS = 5
 """A message that is due this soon may become due during a trial."""
 
@@ -115,8 +117,11 @@ class Auditor:
             if layout:
                 other.spare.call("layout", ["SET", f"{other.prefix}:layout", layout])
         found: list[str] = []
+        numbers = itertools.count()
 
         def perform(call: ScriptCall[Any]) -> Any:
+            if next(numbers) > MAX_TRIAL_CALLS:
+                raise Livelock("a trial restore hasn't ended")
             reply = get_transport().perform(call)
             if call.script == "restore":
                 contents = read_shard(shard.spare, shard.prefix)

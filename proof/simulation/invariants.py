@@ -102,7 +102,8 @@ def compare_restored(
             if old != new and not is_close:
                 yield f"a restore would change the {name} of {names[stored.id]} from {old} to {new}"
 
-    for group in sorted({stored.group for stored in before if not stored.width}):
+    unordered = {stored.group for stored in before if stored.width}
+    for group in sorted({stored.group for stored in before} - unordered):
         old_ids = [stored.id for stored in _sort(before) if stored.group == group]
         new_ids = [stored.id for stored in _sort(after) if stored.group == group]
         # Redriven messages wait behind a message in flight, but precede it after a loss.
