@@ -87,7 +87,9 @@ class Auditor:
         ]
         changes = [(row.id, row.position, row.changed_us) for row in rows]
         state = (contents.layout, len(in_force), *changes)
-        if not rows or state in self._tried:
+        # A restore stores the provenance if it's missing, and mustn't wait for another process.
+        is_locked = any("state" in session.written_tables for session in world.database.sessions)
+        if not rows or is_locked or state in self._tried:
             return
         self._tried.add(state)
         world.counts["trial restores"] += 1

@@ -179,7 +179,11 @@ class Operator:
             world.counts[f"{action.kind} succeeded"] += has_succeeded
             if has_succeeded:
                 action.returned_at = scheduler.tick()
-            action.is_refused = not has_succeeded and number == 0
+            # If the transport resends these, they don't count what the first call has done.
+            may_be_resent = action.kind in ("drop", "redrive") and any(
+                action.began_at < period.ended_at for period in world.history.disturbances
+            )
+            action.is_refused = not has_succeeded and number == 0 and not may_be_resent
             return
 
     def _get_message(self) -> Message | None:
