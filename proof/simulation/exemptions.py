@@ -137,12 +137,13 @@ def _was_running_during_loss(history: History, violation: Violation) -> bool:
 @_exemption(
     "cancelled repeat",
     "reference/tasks.md",
-    "`cancel()` can also return `True` for a task that has already run, if a loss would repeat it.",
+    "`cancel()` can also return `True` for a task that has already run, if a loss would repeat it or"
+    " happens during the call.",
 )
 def _is_repeat_cancelled(history: History, violation: Violation) -> bool:
     """The loss falls between the run and the cancellation's end, and could have repeated it."""
     return any(
-        _is_row_left_by_loss(history, message, run, action)
+        _has_found_row_of_lost_run(history, message, run, action)
         or _has_stalled_send(history, message, action.returned_at)
         or _is_in_snapshot(history, message, action.returned_at)
         for message, run, action in _list_returns(history, violation)
@@ -428,7 +429,13 @@ def _list_early_losses(history: History, run: Run, at: float) -> list[Loss]:
     return [loss for loss in history.losses if loss.at < min(deadline, at)]
 
 
-def _is_row_left_by_loss(history: History, message: Message, run: Run, action: Action) -> bool:
+def _has_found_row_of_lost_run(
+    history: History, message: Message, run: Run, action: Action
+) -> bool:
+    if action.began_at < message.deleted_at and any(
+        _overlaps(loss, action) for loss in history.losses
+    ):
+        return True  # The action has read the row before the loss.
     losses = _list_early_losses(history, run, action.returned_at)
     return any(run.claimed_at < loss.ended_at and loss.at < message.deleted_at for loss in losses)
 

@@ -87,7 +87,13 @@ def _running_during_loss(lost_at=8, task="plain"):
     return history(running, action("cancel", 10), Loss(lost_at))
 
 
-@case("cancelled repeat", {"lost_at": 8.3}, {"deleted_at": 7.9}, {"task": "once"})
+@case(
+    "cancelled repeat",
+    {"lost_at": 8.3},
+    {"deleted_at": 7.9},
+    {"lost_at": 10.5, "deleted_at": 9.9},
+    {"task": "once"},
+)
 def _cancelled_repeat(lost_at=8, deleted_at=10.5, task="plain"):
     finished = message("m0", 1, 5, task=task, deleted_at=deleted_at)
     return history(finished, action("cancel", 10), Loss(lost_at))
