@@ -137,8 +137,8 @@ def _was_running_during_loss(history: History, violation: Violation) -> bool:
 @_exemption(
     "cancelled repeat",
     "reference/tasks.md",
-    "`cancel()` can also return `True` for a task that has already run, if a loss would repeat it or"
-    " happens during the call.",
+    "`cancel()` can also return `True` for a task that has already run, if a loss would repeat it"
+    " or happens during the call.",
 )
 def _is_repeat_cancelled(history: History, violation: Violation) -> bool:
     """The loss falls between the run and the cancellation's end, and could have repeated it."""
