@@ -110,8 +110,7 @@ def compare_restored(
         if len(old_ids) > 1 and copies[old_ids[1]].order:
             new_ids.remove(old_ids.pop(0))
         swapped = set(itertools.combinations(old_ids, 2)) - set(itertools.combinations(new_ids, 2))
-        # Rows that don't fit in one page are kept by key, which may not be the order of commits.
-        if any(not (is_paged and _have_overlapped(history, pair)) for pair in swapped):
+        if any(not _may_swap(history, pair, is_paged=is_paged) for pair in swapped):
             old, new = (", ".join(names[id] for id in order) for order in (old_ids, new_ids))
             yield f"a restore would change the order {old} to {new}"
 
@@ -130,20 +129,22 @@ def _is_intact(shard: Contents, row: KeptRow) -> bool:
 
 
 def _may_move_twice(history: History) -> bool:
-    """Return whether an older state may hold messages that resharding has already moved."""
+    """Return whether a loss may have left a message on its old shard as well as its new one."""
     return any(
-        loss.back_to is not None and action.kind == "reshard" and action.began_at < loss.ended_at
+        action.kind == "reshard" and action.began_at < loss.ended_at
         for loss in history.losses
         for action in history.actions
     )
 
 
-def _have_overlapped(history: History, ids: Sequence[str]) -> bool:
-    """Return whether two messages come from transactions that were open at the same time."""
+def _may_swap(history: History, ids: Sequence[str], *, is_paged: bool) -> bool:
+    """Return whether a restore may reverse two messages, whose order was never promised."""
     first, second = (message for message in history.messages.values() if message.id in ids)
-    return first.transaction != second.transaction and max(
-        first.enqueued_at, second.enqueued_at
-    ) < min(first.committed_at, second.committed_at)
+    if first.due_at and abs(first.due_at - second.due_at) < 0.001:
+        return first.id > second.id  # A shard breaks this tie by id, and a restore by key.
+    # Rows that don't fit in one page are kept by key, which may not be the order of commits.
+    have_overlapped = second.enqueued_at < first.committed_at
+    return is_paged and have_overlapped and first.transaction != second.transaction
 
 
 def _may_be_finished(history: History, message: Message) -> bool:
