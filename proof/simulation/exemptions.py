@@ -110,7 +110,7 @@ def _is_sent_after_removal(history: History, violation: Violation) -> bool:
     return any(
         send.read_at < min(action.returned_at, loss.ended_at)
         and action.began_at < loss.ended_at
-        and loss.at < send.at < run.claimed_at
+        and loss.at < send.at < message.get_delivery_time(run)
         for message, run, action in _list_returns(history, violation)
         if action.kind in ("cancel", "unschedule", "purge") and action.returned_at < NEVER
         for send in message.sends
@@ -275,8 +275,9 @@ def _was_lost_before_deletion(history: History, violation: Violation) -> bool:
     """The loss came soon after the run, and the message was sent again before its row was gone."""
     match violation:
         case Violation("repeated", _, Message() as message, Run() as run, previous=Run() as first):
+            at = message.get_delivery_time(run)
             return any(
-                loss.at < send.read_at < message.deleted_at and send.at < run.claimed_at
+                loss.at < send.read_at < message.deleted_at and send.at < at
                 for loss in _list_early_losses(history, first, run.claimed_at)
                 for send in message.sends
             )
@@ -292,7 +293,7 @@ def _is_stalled_repeat(history: History, violation: Violation) -> bool:
     """The loss falls between reading the row and sending it."""
     match violation:
         case Violation("repeated", message=Message() as message, run=Run() as run):
-            return _has_stalled_send(history, message, run.claimed_at)
+            return _has_stalled_send(history, message, message.get_delivery_time(run))
     return False
 
 
@@ -354,7 +355,8 @@ def _is_superseded_by_repeat(history: History, violation: Violation) -> bool:
             return any(
                 send.read_at < loss.ended_at
                 and send.at < send.read_at + MAX_STALL_SECONDS
-                and loss.at < send.at < run.claimed_at < _find_detection(history, loss)
+                and loss.at < send.at < older.get_delivery_time(run)
+                and run.claimed_at < _find_detection(history, loss)
                 for older in history.messages.values()
                 if older.precedes(message)
                 for send in older.sends

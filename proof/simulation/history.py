@@ -78,6 +78,10 @@ class Message:
         committed = [run for run in self.runs if run.committed_at < NEVER]
         return sorted(committed, key=lambda run: run.committed_at)
 
+    def get_delivery_time(self, run: Run) -> float:
+        """Return when a run took the message. A merge can add it to a lease after the claim."""
+        return run.started_at if self.is_coalescing else run.claimed_at
+
     def precedes(self, other: Message) -> bool:
         """Return whether the queue must deliver this message before another."""
         if not self.group or self.group != other.group or self.is_rescheduled:

@@ -48,8 +48,10 @@ redis.call("SET", prefix .. ":layout", proposed)
 
 local shard_count = tonumber(string.match(proposed, " (%d+)"))
 local phase = string.match(proposed, "%a+$")
--- Only the moving phase needs the state of the phase before it.
-if phase ~= "moving" then clear_migration() end
+-- Only the moving phase needs the state of the phase before it. After a failover, the state may instead be that of an
+-- earlier resharding, whose groups were moving elsewhere.
+local has_same_counts = string.match(stored, " %d+ %d+ ") == string.match(proposed, " %d+ %d+ ")
+if phase ~= "moving" or not has_same_counts then clear_migration() end
 if phase == "listing" or phase == "moving" then
   -- An unused shard has nothing to migrate, so skip its scan. However, if a durable queue has copied the shard's
   -- pauses and rates to its database, there may be `removed:` keys that must migrate; see record_control.
