@@ -228,6 +228,20 @@ def _is_removal_saved_too_late(history: History, violation: Violation) -> bool:
 
 
 @_exemption(
+    "pause lost before it was saved",
+    "how-to/durable.md",
+    "Changes to stops, pauses and rate limits that the relay hadn't saved yet.",
+)
+def _is_pause_saved_too_late(history: History, violation: Violation) -> bool:
+    """The loss falls between the pause and its saving, and the claim precedes its restore."""
+    match violation:
+        case Violation("unpaused", run=Run() as run, control=Control() as pause):
+            losses = _list_unrepaired_losses(history, pause, run.claimed_at)
+            return any(loss.at < pause.saved_at for loss in losses)
+    return False
+
+
+@_exemption(
     "new message before the controls are back",
     "how-to/durable.md",
     "After a loss, stops, pauses and rate limits are restored first, but new messages can run until"

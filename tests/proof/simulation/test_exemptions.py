@@ -191,6 +191,18 @@ def _expired_record(retention=10, deleted_at=10, back_to=4):
     return history(repeated, Loss(15, back_to), retention=retention)
 
 
+@case(
+    "pause lost before it was saved",
+    {"lost_at": 9.9},
+    {"lost_at": 11.1},
+    {"restored_at": [11.9]},
+    {"claimed_at": 25.6},
+)
+def _unsaved_pause(lost_at=10.5, claimed_at=12, restored_at=()):
+    paused = pause(10, restored_at=list(restored_at))
+    return history(message("m0", 1, claimed_at), paused, Loss(lost_at))
+
+
 @case("superseded call after a loss", {"lost_at": 0.9}, {"lost_at": 20.1}, {"task": "merge_once"})
 def _superseded(lost_at=15, task="merge"):
     return history(message("m0", 1, 20, task=task), message("m1", 2, 5, task=task), Loss(lost_at))
