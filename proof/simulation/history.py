@@ -178,6 +178,8 @@ class History:
     """The times at which a worker has reported a loss."""
     hook_failed_at: list[float] = field(default_factory=list)
     """The times at which Django has logged the error of an `on_commit()` function."""
+    is_durable: bool = True
+    """Whether all processes have DURABLE. The others delete a row as soon as it has been sent."""
     retention: float = NEVER
     """INBOX_RETENTION."""
     ended_at: float = 0.0

@@ -26,7 +26,7 @@ def check_tables(history: History, tables: Tables) -> Iterator[str]:
     messages = history.messages.values()
     for message in messages:
         has_row = message.id in row_ids
-        if not has_row and not _may_be_finished(history, message):
+        if history.is_durable and not has_row and not _may_be_finished(history, message):
             yield f"the row of {message.name} was deleted before it had finished"  # Invariant 3.
         if has_row and message.is_once and message.effects and message.id not in tables.inbox:
             yield f"{message.name} has taken effect, and has a row but no inbox record"

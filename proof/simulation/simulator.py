@@ -8,6 +8,7 @@ import importlib
 import logging
 import pkgutil
 import random
+import signal
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -37,6 +38,12 @@ QUEUE_SETTINGS = {
 }
 PACKAGES = ("core", "database", "outbox", "publishing", "queues", "tasks", "worker.execution")
 RUNS_PER_COLLECTION = 20
+MAX_CPU_SECONDS = 30.0
+"""For one run, which normally needs less than a second."""
+
+
+class _EndlessLoop(BaseException):
+    """An actor keeps running without a call. The product doesn't catch this kind of exception."""
 
 
 @dataclass(frozen=True)
@@ -80,6 +87,7 @@ class Simulator:
         self._page_sizes = page_sizes.PageSizes()
         self._variables = variables.Variables()
         self._run_count = 0
+        signal.signal(signal.SIGVTALRM, _interrupt_loop)
         logging.getLogger().addHandler(_LogWatcher())
         # Otherwise, earlier runs would decide when a run's weak references are cleared.
         gc.collect()
@@ -92,10 +100,13 @@ class Simulator:
         World.current = world
         self._reset(world)
         director = self._director_class(world, plan)
+        signal.setitimer(signal.ITIMER_VIRTUAL, MAX_CPU_SECONDS)
         try:
             world.scheduler.run(world.scheduler.spawn(Process("plan"), "director", director.run))
-        except Livelock as error:
+        except (Livelock, _EndlessLoop) as error:
             world.record_error(error)
+        finally:
+            signal.setitimer(signal.ITIMER_VIRTUAL, 0)
         world.database.disconnect(lambda _actor: True)
         _verify_effects(world)
         messages = world.history.messages.values()
@@ -140,6 +151,7 @@ class _LogWatcher(logging.Handler):
         if record.name == "django.db.backends.base":
             world.note(f"log: {record.getMessage()}")
             world.history.hook_failed_at.append(world.scheduler.now)
+            world.record_if_bug(record.exc_info and record.exc_info[1])
         if world.scheduler.is_over or not record.name.startswith("groupqueue"):
             return
         if world.trace is not None:
@@ -147,6 +159,10 @@ class _LogWatcher(logging.Handler):
         logged: list[Any] = [record.exc_info[1]] if record.exc_info else list(record.args or ())
         for error in logged:
             world.record_if_bug(error)
+
+
+def _interrupt_loop(*_args: object) -> None:
+    raise _EndlessLoop(f"the run has used {MAX_CPU_SECONDS:.0f} s of CPU time")
 
 
 def _get_queue_settings(setup: Setup) -> dict[str, Any]:

@@ -92,7 +92,9 @@ class World:
         self, plan: Plan, servers: Servers, on_switch: Callable[[Actor], None], *, is_traced: bool
     ) -> None:
         self.setup = plan.setup
-        self.history = History(retention=plan.setup.retention or NEVER)
+        self.history = History(
+            retention=plan.setup.retention or NEVER, is_durable=not plan.setup.undurable
+        )
         self.scheduler = Scheduler(plan.setup.seed, on_switch=on_switch, on_exit=self._end_actor)
         may_crash = any(isinstance(step, Crash) for step in plan.steps)
         self.database = Database(servers.postgresql, self.scheduler, may_crash=may_crash)

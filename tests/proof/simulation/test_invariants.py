@@ -73,6 +73,7 @@ def test_broken_invariant_is_reported(changes: dict[str, Any], expected: str) ->
     "changes",
     [
         {},
+        {"events": replace(build_history(), is_durable=False), "tables": {"kept": ROWS[1:]}},
         {"shard": EMPTY_SHARD | {"checkpoint_tokens": "older"}},
         {"shard": EMPTY_SHARD, "tables": {"check_number": 8}},
         {"events": build_history(runs=(3,)), "tables": {"inbox": ["id0"]}},
