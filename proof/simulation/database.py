@@ -37,6 +37,7 @@ class Session(Protocol):
 
     actor: Actor
     has_locks: bool
+    written_tables: set[str]
 
     def disconnect(self) -> None:
         """Do what the server does when the connection breaks."""
