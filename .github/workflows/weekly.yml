@@ -56,8 +56,13 @@ jobs:
           # Each week starts at a seed that no earlier week has reached.
           - name: seeds
             command: make simulate SEED=${{ github.run_number }}000000 SECONDS=7200
-          - name: small-worlds
-            command: make simulate SMALL_WORLD=all
+          # One job would take too long, so each takes a part of the search.
+          - name: small-worlds-1
+            command: make simulate SMALL_WORLD=all COUNT=20000
+          - name: small-worlds-2
+            command: make simulate SMALL_WORLD=all SEED=20000 COUNT=20000
+          - name: small-worlds-3
+            command: make simulate SMALL_WORLD=all SEED=40000
           - name: mutants
             command: make simulate-mutants SEED=${{ github.run_number }} COUNT=100
           - name: commits

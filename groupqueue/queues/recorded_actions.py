@@ -51,6 +51,7 @@ Perform = Callable[[ScriptCall[Any]], Any]
 MAX_TRIES = 5
 MAX_SEND_SECONDS = 5.0
 
+_NOT_RESTORED = "the group's lost messages could not be restored; try again"
 # How error messages begin, before and after the action's script has run.
 _UNCHANGED = "nothing was changed, because"
 _UNRECORDED = "the action may be undone if Redis loses data, because"
@@ -113,7 +114,7 @@ class _Action:
             is_ready = all(self._check_or_restore(rows) for rows in self._tables)
             if is_ready:
                 return
-        raise ServerUnavailable("the group's lost messages could not be restored; try again")
+        raise ServerUnavailable(_NOT_RESTORED)
 
     def _check_or_restore(self, rows: KeptRows) -> bool:
         """Return True if the script can run, or False after a restore, which must be checked."""
@@ -375,6 +376,9 @@ class _Purge(_Action):
             for group in self._groups:
                 with _translate_database_errors(rows, _UNCHANGED):
                     self._include_pending_rows(rows, group)
+            # A row that was kept just after the first check is in neither of the two listings.
+            if not any(self._check_or_restore(rows) for _ in range(MAX_TRIES)):
+                raise ServerUnavailable(_NOT_RESTORED)
 
     def _include_pending_rows(self, rows: KeptRows, group: str) -> None:
         """Make the purge cover the group's rows that are still in the outbox table.
