@@ -264,5 +264,5 @@ class LeaseEndRule:
                 is_named = args[0] in (parent, held.group)
                 return is_named and args[1] in (b"", b"%d" % held.token)
             case "purge":
-                return parent in args[2:] or held.group in args[2:]
+                return parent in args[3:] or held.group in args[3:]
         return operation.script == "repair"

@@ -270,7 +270,7 @@ class TransitionChecker:
         held = self.states.leases.get_active(move.group, self.at_us)
         is_leased = held is not None and held.number != self.number and move.id in held.ids
         if self.script == "purge":  # A purge also deletes leased messages.
-            return "purged" if {parent, move.group} & set(self.args[2:]) else None
+            return "purged" if {parent, move.group} & set(self.args[3:]) else None
         if is_leased:
             return None
         if self.script in ("fetch", "claim"):

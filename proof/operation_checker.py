@@ -155,7 +155,7 @@ class _Step:
 
     def _check_ended(self) -> None:
         """Check that a lease is no longer active after an accepted settlement or a purge."""
-        purged = self.args[2:] if self.script == "purge" else ()
+        purged = self.args[3:] if self.script == "purge" else ()
         for group in {*self.settled, *purged}:
             held = self.leases.current.get(group)
             if held and held.number != self.operation.number and held.is_active(self.at_us):
@@ -312,7 +312,7 @@ class _Step:
         if self.script == "recover" and self.args[2] != b"0" and not self.operation.error:
             self.checker.abandoned_fetches[self.args[0]] = (int(self.args[2]), self.at_us)
         if self.script == "purge":
-            self._purge(set(self.args[2:]))
+            self._purge(set(self.args[3:]))
         if self.operation.status != b"ok":
             return
         holds = self.checker.holds

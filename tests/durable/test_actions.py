@@ -423,3 +423,30 @@ def test_purge_that_arrives_late_deletes_no_newer_message(*, keeps_leased: bool)
 
     assert payloads() == ([0, "newer"] if keeps_leased else ["newer"])
     assert kept_ids == ({leased_id} if keeps_leased else None)
+
+
+@pytest.mark.parametrize("has_cutoff", [False, True])
+@pytest.mark.parametrize("is_finished", [False, True])
+def test_retried_purge_names_only_the_message_that_it_has_kept(
+    *, has_cutoff: bool, is_finished: bool
+) -> None:
+    queue, transport = get_queue(), get_transport()
+    leased_id, _waiting_id = publish_range(2)
+    lease = transport.claim("worker", 3600)
+    kept_ids: set[str] = set()
+    call: Any = calls.operations.purge(queue.prefix, ["group"], kept_ids=kept_ids)
+    if has_cutoff:
+        cutoff = queue.explain("group").cutoff
+        call = calls.operations.purge_to_cutoff(queue.prefix, "group", cutoff, kept_ids=kept_ids)
+    transport.perform(call)
+    kept_ids.clear()
+    publish("t", "newer", group="group")
+    if is_finished:
+        transport.ack(lease)
+        assert transport.claim("worker", 3600)
+    else:
+        queue.release("group")
+
+    transport.perform(call)
+
+    assert kept_ids == (set() if is_finished else {leased_id})

@@ -9,6 +9,7 @@ import pytest
 from django.db import transaction
 
 from groupqueue import Delivery, get_queue, handler, publish
+from groupqueue.outbox import queries
 from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.inbox import removals
 from groupqueue.outbox.models import InboxRecord, OutgoingMessage
@@ -173,3 +174,18 @@ def test_duplicates_do_not_pile_up_behind_a_full_group(configure: Configure) -> 
             publish("t", "same", group="group", dedup_key="key")
 
     assert count_rows() == (1, 1)
+
+
+def test_duplicates_row_is_no_original_without_durable(configure: Configure) -> None:
+    configure(DURABLE=False)
+    handled = record()
+    original_id = publish("t", "same", group="group", dedup_key="key", delay="1h")
+    with mock.patch.object(queries, "delete"):
+        publish("t", "same", group="group", dedup_key="key", delay="1h")
+    assert get_queue().cancel(original_id)
+    assert count_rows() == (1, 0)
+
+    publish("t", "same", group="group", dedup_key="key")
+    run_until_empty()
+
+    assert handled == ["same"]

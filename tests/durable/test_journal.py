@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest import mock
 
 import pytest
 import redis
 
-from groupqueue import get_queue
+from groupqueue import get_queue, publish
 from groupqueue.core import calls
 from groupqueue.core.calls.durable import Change
 from groupqueue.outbox.durable import journal, state
+from groupqueue.outbox.durable.journal_copies import JournalCopy
 from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.transport.flows import perform_flow
-from tests.durable.conftest import ALL_DATABASES
+from tests.durable.conftest import ALL_DATABASES, relay
 
 
 def build_change(number: int) -> Change:
@@ -76,3 +78,20 @@ def test_outdated_page_leaves_a_later_group_failure(outdated_head_id: str) -> No
     assert apply(2, outdated_head_id) == [3, "second"]
 
     assert apply(4, "") is None
+
+
+def test_copied_group_failure_is_applied_while_its_head_is_being_kept() -> None:
+    head_id = publish("t", 0, group="group")
+    rows = KeptRows("default", "default")
+    copy = JournalCopy(rows)
+    copy.add([Change(b"G" + b"1" * 16 + b"0" * 32 + f"{head_id} group".encode())])
+
+    def keep_and_find(message_ids: Any) -> dict[str, int]:
+        if head_id in message_ids:
+            relay()
+        return KeptRows.find_pending(rows, message_ids)
+
+    with mock.patch.object(rows, "find_pending", keep_and_find):
+        copy.apply()
+
+    assert state.read("default", "default", [state.get_name(state.GROUP_FAILURE, "group")])

@@ -124,6 +124,34 @@ local function delete_behind_lease(shard, group, leased, last, trim, kept_ids)
   return last - leased
 end
 
+--@define record_kept_ids
+-- Record the leased messages that a purge has kept, for list_kept_ids.
+--@include record_call
+local function record_kept_ids(shard, operation, kept_ids)
+  for _, id in ipairs(kept_ids) do record_call(shard, operation .. id, "1") end
+end
+
+--@define list_kept_ids
+-- For the retry of a purge, return the messages that its first call has kept and that are still in their groups.
+--@include format_int
+--@include get_subgroups
+--@include read
+local function list_kept_ids(shard, operation, groups)
+  local kept_ids = {}
+  local function add_leading(name)
+    for index = 0, read("LLEN", shard.prefix .. ":q:" .. name) - 1 do
+      local id = string.sub(read("LINDEX", shard.prefix .. ":q:" .. name, format_int(index)), 1, ID_LENGTH)
+      if redis.call("EXISTS", shard.prefix .. ":publisher:" .. operation .. id) == 0 then return end
+      table.insert(kept_ids, id)
+    end
+  end
+  for _, group in ipairs(groups) do
+    add_leading(group)
+    for _, subgroup in ipairs(get_subgroups(shard, group)) do add_leading(subgroup) end
+  end
+  return kept_ids
+end
+
 --@define delete_group
 -- Delete the list and state of a group or subgroup, and return the number of messages.
 --@include get_tier

@@ -29,6 +29,8 @@
 --@include delete_behind_lease
 --@include format_int
 --@include record_call
+--@include record_kept_ids
+--@include list_kept_ids
 local MAX_SCANNED = 1000
 
 local keeps_leased = ARGV[1] == "keep"
@@ -92,23 +94,11 @@ local function purge_group(group)
   return deleted
 end
 
--- Append the ids of the leased messages of a group or subgroup to `kept_ids`.
-local function list_leased(name)
-  for index = 0, count_leased(shard, name) - 1 do
-    local element = read("LINDEX", prefix .. ":q:" .. name, format_int(index))
-    if element then table.insert(kept_ids, string.sub(element, 1, ID_LENGTH)) end
-  end
-end
-
 -- The record of a call must be a number. Its first three digits count the groups, and the rest the messages.
 local earlier_groups, earlier_messages = string.match(read("GET", prefix .. ":publisher:" .. operation) or "",
   "^(%d%d%d)(%d+)$")
 if earlier_groups then
-  for _, group in ipairs(keeps_leased and groups or {}) do
-    list_leased(group)
-    for _, subgroup in ipairs(get_subgroups(shard, group)) do list_leased(subgroup) end
-  end
-  return { tonumber(earlier_groups), tonumber(earlier_messages), kept_ids }
+  return { tonumber(earlier_groups), tonumber(earlier_messages), list_kept_ids(shard, operation, groups) }
 end
 
 -- Check the type of every list before the first write.
@@ -124,4 +114,5 @@ end
 if shard.size.holding > 0 then delete_holds() end
 increment_stat(shard, "purged", messages)
 record_call(shard, operation, string.format("%03d", non_empty_groups) .. format_int(messages))
+record_kept_ids(shard, operation, kept_ids)
 return { non_empty_groups, messages, kept_ids }

@@ -6,7 +6,7 @@
 -- ARGV[3] operation  string  unique id, used to detect retries
 -- ARGV[4] leased     keep | delete  what happens to leased messages and their leases; for keep, see record_purged
 -- Reply {messages deleted, {id of a leased message that was kept, …}} | {0} if the messages can no longer be told apart
---   from later messages, or if there are too many of both kinds to separate them in one call. A retry gets no ids.
+--   from later messages, or if there are too many of both kinds to separate them in one call.
 -- Invariants: the cutoff identifies the group's last message at the time, and "covers" everything up to that message.
 -- Only a redrive can insert other messages before it. The search for it reads at most 1,000 messages or 4 MB. The
 -- scheduling records of holding messages beyond the first 1,000 are removed when they are due.
@@ -30,6 +30,8 @@
 --@include wake_worker
 --@include is_repeated
 --@include record_call
+--@include record_kept_ids
+--@include list_kept_ids
 --@include parse_purge_cutoff
 --@include count_leased
 --@include record_purged
@@ -50,7 +52,7 @@ local prefix = shard.prefix
 local list = prefix .. ":q:" .. group
 if is_repeated(shard, operation, "1") then
   -- The first call stored its reply, which is at least 1, as its sequence number; see the end of this script.
-  return { redis.call("GET", prefix .. ":publisher:" .. operation) }
+  return { redis.call("GET", prefix .. ":publisher:" .. operation), list_kept_ids(shard, operation, { group }) }
 end
 local current = get_purge_cutoff(shard, group) -- The same fields as `cutoff`, but as they are now.
 -- Resharding since the cutoff may have moved the group here, and the redrive counts of two shards can't be compared.
@@ -180,4 +182,5 @@ end
 increment_stat(shard, "purged", deleted)
 -- Store the count in place of a sequence number, so that a retry can give the same reply.
 if deleted > 0 then record_call(shard, operation, format_int(deleted)) end
+record_kept_ids(shard, operation, kept_ids)
 return { deleted, kept_ids }

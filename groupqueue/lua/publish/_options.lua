@@ -154,6 +154,8 @@ local function deduplicate(shard, messages, stored_ids, blocked_groups)
   local seen = {}
   for _, message in ipairs(messages) do
     local is_blocked = blocked_groups[message.group]
+    -- A stored original has its key until its window ends. Without the key, it was a duplicate or has been cancelled.
+    if stored_ids[message.id] and (message.window_end or 0) > shard.now_ms then message.is_discarded = true end
     -- Even a message that is already stored must get into `seen`, in case its dedup key has expired since.
     local original_id, is_conflict
     if message.dedup_key ~= "" and not is_blocked then

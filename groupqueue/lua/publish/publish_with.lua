@@ -150,7 +150,7 @@ local function store_durable_rows(sender, messages, stored_ids, tails)
     stored_ids[known_message.id] = true
   end
   for _, message in ipairs(messages) do
-    -- Such a row, for example an earlier duplicate's, will never run, so it mustn't count as another row's original.
+    -- A row that has been sent but isn't kept, such as a duplicate's, mustn't count as another row's original.
     message.is_discarded = stored_ids[message.id] and not send.positions[message.id]
     -- Don't create a record for a large task, because it would store the arguments a second time. Until the task
     -- runs, it can be looked up through its row. A task that can expire needs a record, which outlives the row.

@@ -69,9 +69,10 @@ class JournalCopy:
             return False
         # A failure that has ended isn't stored. However, its head's dead letter is journalled after
         # the failure, so a head that has changed or finished shows that the failure was applied.
-        for (head_changed_us,) in rows.find([head_id], "changed_us"):
-            return bool(head_changed_us > change.time_us)
-        return not rows.find_pending([head_id])
+        if rows.find_pending([head_id]):  # Look here first, in case the row is being kept.
+            return False
+        kept = rows.find([head_id], "changed_us")
+        return all(head_changed_us > change.time_us for (head_changed_us,) in kept)
 
 
 def get_journal_copy(rows: KeptRows, prefix: str) -> JournalCopy:
