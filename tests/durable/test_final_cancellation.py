@@ -36,6 +36,7 @@ from tests.durable.conftest import (
 from tests.durable.sql_helpers import before_statement, in_other_thread, run, sqlite_locked
 from tests.durable.task_handlers import _task_handlers  # noqa: F401 - a fixture
 from tests.management.conftest import run_cli
+from tests.shards.conftest import group_in_shard
 from tests.tasks.job_helpers import get_status, plan
 
 hooks: list[Callable[[], object]] = []
@@ -414,7 +415,12 @@ def test_call_that_could_not_be_cancelled_lets_the_others_merge(withdrawn_count:
 
 @ALL_DATABASES
 @pytest.mark.parametrize("job", [merging_book, async_merging_book], ids=["sync", "async"])
-def test_calls_share_the_cancellation_of_a_survivor_that_redis_had_yet_to_merge(job: Any) -> None:
+@pytest.mark.parametrize("shards", [1, 2])
+def test_calls_share_the_cancellation_of_a_survivor_that_redis_had_yet_to_merge(
+    configure: Configure, job: Any, shards: int
+) -> None:
+    configure(SHARDS=shards)
+    job = job.using(group=group_in_shard(shards - 1, of=shards))
     results = [job.enqueue(number) for number in (1, 2, 3)]
     supersede = removals.supersede
 
