@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import gc
 import itertools
 import json
 import math
@@ -128,7 +129,10 @@ def _generate(
     """Yield the label and the plan of each run of the searches."""
     if options.small:
         names = list_worlds() if options.small == "all" else [options.small]
-        yield from list_plans(simulator, names)[options.seed :][: options.count]
+        plans = list_plans(simulator, names)[options.seed :][: options.count]
+        gc.collect()
+        gc.freeze()  # Otherwise, each collection between runs would visit all of these plans.
+        yield from plans
         return
     for seed in FIXED_SEEDS if is_default else _list_seeds(options):
         yield f"seed {seed} {options.profile}".strip(), generate_plan(seed, options.profile)

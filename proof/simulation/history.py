@@ -70,7 +70,7 @@ class Message:
 
     @property
     def is_coalescing(self) -> bool:
-        return self.task in ("merge", "merge_once")
+        return self.task in ("merge", "merge_once", "equal")
 
     @property
     def effects(self) -> list[Run]:

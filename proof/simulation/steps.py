@@ -16,7 +16,7 @@ from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 Role = Literal["sender", "worker", "renewer", "relay", "operator"]
 TaskName = Literal[
-    "once", "plain", "merge", "merge_once", "ungrouped", "limited", "timed", "abandoning",
+    "once", "plain", "merge", "merge_once", "equal", "ungrouped", "limited", "timed", "abandoning",
 ]  # fmt: skip
 Behaviour = Literal["ok", "slow", "flaky", "broken", "declines", "chains"]
 Effect = Literal["hold", "freeze", "kill", "refuse", "refuse_all", "lose_reply", "deliver_late"]

@@ -48,6 +48,15 @@ def merge_once(group: str, name: str) -> None:
     _work(group, name)
 
 
+@task(coalesce=True, once=True)
+def equal(group: str) -> None:
+    """Merge in a generated group. Only for saved plans: sends are recognized by `name`."""
+    delivery = current_delivery.get()
+    assert delivery is not None
+    [message] = World.current.find_messages(delivery.id)
+    _work(group, message.name)
+
+
 @task(once=True)
 def ungrouped(group: str, name: str) -> None:
     _work(group, name)
@@ -71,7 +80,7 @@ def abandoning(group: str, name: str) -> None:
 
 TASKS: dict[str, Any] = {
     declared.name: declared
-    for declared in (once, plain, merge, merge_once, ungrouped, limited, timed, abandoning)
+    for declared in (once, plain, merge, merge_once, equal, ungrouped, limited, timed, abandoning)
 }
 UNORDERED_TASKS = ("ungrouped", "limited")
 
@@ -113,7 +122,10 @@ def _enqueue(message: Message) -> None:
     chosen = TASKS[message.task]
     if message.due_at:
         chosen = chosen.using(run_after=to_datetime(message.due_at))
-    chosen.enqueue(message.group, message.name)
+    if message.task == "equal":
+        chosen.enqueue(message.group)
+    else:
+        chosen.enqueue(message.group, message.name)
 
 
 def _work(group: str, name: str) -> None:
