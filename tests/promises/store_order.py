@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import sys
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
 
 import django
@@ -55,7 +56,7 @@ def store_roles(client: redis.Redis) -> dict[str, str]:
     return ids
 
 
-def main(url: str) -> None:
+def main(url: str, store_steps: Callable[[], None]) -> None:
     """Create the sample data and print it, decoding bytes as Latin-1."""
     settings.configure(
         SECRET_KEY="insecure-test-key",
@@ -67,7 +68,7 @@ def main(url: str) -> None:
     django.setup()
     call_command("migrate", verbosity=0)
     with redis.Redis.from_url(url) as client:
-        store_redrives()
+        store_steps()
         tasks = store_roles(client)
         models = apps.get_app_config("groupqueue_outbox").get_models()
         rows = {model.__name__: list(model.objects.order_by("pk").values()) for model in models}
@@ -80,6 +81,6 @@ if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as directory:
         server = start_server("redis", Path(directory))
         try:
-            main(server.url)
+            main(server.url, store_redrives)
         finally:
             server.stop()

@@ -3,8 +3,9 @@
 `store_rows.py` (commit ce9bbe3), `store_records.py` (commit 1a460bf0), `store_kept.py` and
 `store_recovery.py` (commit 10a58a04), `store_controls.py` (commit 6ef0ffe8), `store_tasks.py`
 (commit f01d80dd), `store_links.py` (commit f5100a06), `store_types.py` (commit 405f494b),
-`store_outcomes.py` (commit fad6cfcc), `store_endings.py` (commit bed942f6) and `store_order.py`
-(commit 8995a7f8) generated the data and describe each group.
+`store_outcomes.py` (commit fad6cfcc), `store_endings.py` (commit bed942f6), `store_order.py`
+(commit 8995a7f8) and `store_purges.py` (commit 02d12732) generated the data and describe each
+group.
 """
 
 from __future__ import annotations
@@ -59,6 +60,7 @@ from tests.promises import accounts, catalogue, ledger
 from tests.promises.store_endings import is_form_repeated
 from tests.promises.store_links import EVICTED_AGE_SECONDS
 from tests.promises.store_outcomes import Source
+from tests.promises.store_purges import purge
 from tests.promises.store_recovery import HISTORY, TIMEOUT_ERROR
 from tests.promises.store_types import DEDUP_WINDOW_DAYS
 from tests.promises.stored import restore
@@ -130,6 +132,10 @@ from_bed942f6 = pytest.mark.parametrize(
 FILE_8995A7F8 = Path(__file__).with_name("release-8995a7f8.json")
 from_8995a7f8 = pytest.mark.parametrize(
     ("migration", "file"), [pytest.param("0007_inbox_endings", FILE_8995A7F8, id="8995a7f8")]
+)
+FILE_02D12732 = Path(__file__).with_name("release-02d12732.json")
+from_02d12732 = pytest.mark.parametrize(
+    ("migration", "file"), [pytest.param("0007_inbox_endings", FILE_02D12732, id="02d12732")]
 )
 
 Handled = dict[str, list[Any]]
@@ -982,3 +988,30 @@ def test_inbox_remembers_merges_and_cancellations(ids: dict[str, str]) -> None:
     assert shop.calls == ["a"]
     assert accounts.debit.get_result(ids["superseded"]).status == "SUCCESSFUL"
     assert accounts.debit.get_result(ids["cancelled"]).errors[-1].exception_class is TaskCancelled
+
+
+@from_02d12732
+@pytest.mark.usefixtures("migrated")
+def test_repeated_purge_gets_the_first_reply(default_client: redis.Redis, file: Path) -> None:
+    default_client.flushdb()
+    restore(default_client, file)  # The record only lasts for ten minutes.
+
+    deleted, kept_ids = purge()
+
+    leased, newer = get_queue().peek("steps").messages
+    assert (leased.payload, newer.payload) == (1, 4)
+    assert (deleted, kept_ids) == (2, {leased.id})
+
+
+@from_02d12732
+@pytest.mark.usefixtures("migrated")
+def test_superseded_call_reports_the_survivor_that_its_record_names(ids: dict[str, str]) -> None:
+    call_command("group_queues", "kept-rows", "adopt", "--yes", stdout=io.StringIO())
+    get_queue().pause("steps")
+    # Without the survivor, the calls can't merge again.
+    call_command("group_queues", "cancel", ids["survivor"], "--yes", stdout=io.StringIO())
+
+    run_until_empty(raise_errors=False)
+
+    assert shop.calls == []
+    assert accounts.debit.get_result(ids["superseded"]).errors[-1].exception_class is TaskCancelled
