@@ -79,7 +79,13 @@ class _Target(NamedTuple):
 
 
 def cancel_message(
-    queue: Queue, message_id: str, group: str = "", *, is_task: bool, is_purge: bool = False
+    queue: Queue,
+    message_id: str,
+    group: str = "",
+    *,
+    is_task: bool,
+    is_purge: bool = False,
+    duplicate_id: str = "",
 ) -> CancelStatus:
     """Cancel a message wherever it waits.
 
@@ -92,6 +98,8 @@ def cancel_message(
             already committed. Such a task may have to be removed if it has halted its group.
         is_purge: If true, don't ask a running task to stop, and store no result for an unsent
             task. Such results would copy the outbox's backlog to Redis, even beyond `maxmemory`.
+        duplicate_id: The id by which the caller knows the task, if that call was a duplicate. After
+            a loss, its row could be sent as an original, so the inbox cancels it too.
     """
     if not (message_id.isascii() and message_id.isalnum()):
         return CancelStatus.GONE
@@ -121,7 +129,7 @@ def cancel_message(
         return status
     target = target._replace(request=request)
     if conf.get_config(queue.name).durable and _targets_task(request) and not is_purge:
-        return _cancel_durable_task(queue, target)
+        return _cancel_durable_task(queue, target, duplicate_id)
     return _cancel(queue, target)
 
 
@@ -146,7 +154,7 @@ def _find_target(queue: Queue, message_id: str, group: str, *, is_task: bool) ->
     return _Target(request, row, is_unsent=unsent is not None)
 
 
-def _cancel_durable_task(queue: Queue, target: _Target) -> CancelStatus:
+def _cancel_durable_task(queue: Queue, target: _Target, duplicate_id: str) -> CancelStatus:
     """Like `_cancel`, but only report a `once` task as cancelled if its inbox has recorded that."""
     from groupqueue.queues import inbox_cancellation  # noqa: PLC0415 - needs the outbox app
 
@@ -160,8 +168,10 @@ def _cancel_durable_task(queue: Queue, target: _Target) -> CancelStatus:
             return CancelStatus.MERGED
     # Redis goes first, because a running task or a dead letter must get no record.
     status = _cancel(queue, target)
-    if status.is_cancelled and not inbox_cancellation.record(inboxes, request.id):
-        return CancelStatus.TOO_LATE
+    if status.is_cancelled:
+        for message_id in filter(None, (request.id, duplicate_id)):
+            if not inbox_cancellation.record(inboxes, message_id):
+                return CancelStatus.TOO_LATE
     return status
 
 

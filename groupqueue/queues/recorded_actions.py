@@ -419,6 +419,12 @@ class _FullPurge(_Purge):
             groups=max(1, result.groups), messages=result.messages + self._purged_outside_redis
         )
 
+    def _prepare(self) -> None:
+        super()._prepare()
+        # The script mustn't be the marker's first step, which a shard accepts after any loss. A
+        # request that arrived late would then delete newer messages.
+        self._run_flow(self._verify_nothing_lost())
+
     def _handle_full_redis(
         self, rows: KeptRows, lost_groups: Collection[str], error: ServerOutOfMemory
     ) -> None:

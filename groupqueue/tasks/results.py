@@ -100,7 +100,7 @@ def _cancel_in_queue(queue: str, result_id: str, group: str) -> CancelStatus:
         return status  # No other task runs in its place.
     if task.is_superseded:
         return status  # The run that replaces it was requested by another caller.
-    return cancel_message(get_queue(queue), task.id, group, is_task=True)
+    return cancel_message(get_queue(queue), task.id, group, is_task=True, duplicate_id=result_id)
 
 
 def _get_id_and_queues(result: TaskResult[..., Any] | str | UUID) -> tuple[str, list[str]]:

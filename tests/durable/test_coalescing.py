@@ -140,7 +140,10 @@ def test_duplicate_keeps_its_row_while_its_original_is_pending(
         publish("t", "same", group="first", dedup_key="key", dedup_by="key")
     original_id = OutgoingMessage.objects.get().message_id
 
-    with mock.patch.object(worklist, "MAX_RELISTS_PER_GROUP", int(is_resent)):
+    with (
+        mock.patch.object(worklist, "MAX_RELISTS_PER_GROUP", int(is_resent)),
+        mock.patch.object(KeptRows, "keep", return_value=set()),
+    ):
         assert publish("t", "same", group="second", dedup_key="key", dedup_by="key") == original_id
     assert count_rows() == (2, 0)
 

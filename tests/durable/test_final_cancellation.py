@@ -15,6 +15,7 @@ from django.utils import timezone
 
 from groupqueue import Retry, get_queue
 from groupqueue.exceptions import ServerUnavailable, TaskCancelled, UnknownTask
+from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.inbox import queries as inbox_queries
 from groupqueue.outbox.inbox import removals
 from groupqueue.outbox.inbox.pruning import InboxPruner
@@ -85,6 +86,11 @@ async def async_merging_book(number: int) -> None:
 
 @task(once=True, max_attempts=1, on_exhausted="dead_letter")
 def fragile_book(number: int) -> None:
+    write_note(number)
+
+
+@task(once=True, dedup_key="{number}")
+def unique_book(number: int) -> None:
     write_note(number)
 
 
@@ -461,3 +467,30 @@ def test_superseded_call_that_returns_reports_its_survivors_result(
 
     assert drain() == [2]
     assert get_status(superseded) == get_status(survivor) == "SUCCESSFUL"
+
+
+@ALL_DATABASES
+def test_duplicate_of_a_pending_task_does_not_outlive_it(snapshots: Snapshots) -> None:
+    with mock.patch.object(KeptRows, "keep", return_value=set()):
+        original = unique_book.enqueue(1)
+    duplicate = unique_book.enqueue(1)
+    assert (duplicate.id, count_rows()) == (original.id, (0, 1))
+
+    assert cancel(duplicate)
+
+    snapshots.flush()
+    assert drain() == []
+
+
+@ALL_DATABASES
+def test_duplicate_that_still_has_a_row_is_cancelled_by_its_own_id(snapshots: Snapshots) -> None:
+    unique_book.enqueue(1)
+    with mock.patch("groupqueue.outbox.queries.delete"), transaction.atomic():
+        duplicate_id = unique_book.enqueue(1).id
+    assert count_rows() == (1, 1)
+
+    assert cancel(duplicate_id)
+    assert cancel(duplicate_id)
+
+    snapshots.flush()
+    assert drain() == []

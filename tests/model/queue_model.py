@@ -195,6 +195,8 @@ class QueueModel(DeliveryModel):
 
     def redrive(self, dead_letters: Sequence[DeadLetter], *, to_tail: bool) -> None:
         """Move dead letters back to their groups."""
+        if to_tail:
+            self.promote()
         self.counts["redriven"] += len(dead_letters)
         for name in dict.fromkeys(dead_letter.group for dead_letter in dead_letters):
             group_letters = [

@@ -38,6 +38,8 @@
 --@include parse_redriven
 --@include save_redriven
 --@include get_order
+--@include is_scheduled_due
+--@lazy promote_before_publish
 local MAX_READ = 2000
 local MAX_READ_BYTES = 4194304
 
@@ -80,7 +82,7 @@ local function read_target_group(fields)
   }
 end
 
--- Return the groups with their dead letters. All type checks happen here, before the first write.
+-- Return the groups with their dead letters. All type checks happen here, before any letter is moved.
 local function collect_groups()
   local groups = {}
   local groups_by_name = {}
@@ -285,6 +287,8 @@ local function redrive_group(group, due_ms)
   record_first_failures(group, has_new_head)
 end
 
+-- Like new messages, those at the tail go behind the scheduled messages that are already due.
+if not to_front and is_scheduled_due(shard) then promote_before_publish(shard) end
 local groups, deep_name = select_groups(collect_groups())
 if #groups == 0 then return deep_name and { "deep", deep_name } or { 0 } end
 local entry_ids = {}

@@ -31,7 +31,7 @@ local function check_route(shard)
     local marker, step = string.match(KEYS[4], "#(%x+) (%d+)$")
     -- Store the step's number, which lets the caller detect a loss of data between its calls. If an earlier step was
     -- lost, nothing is stored, and the next step reports that.
-    advance_marker(shard, marker, tonumber(step))
+    shard.is_out_of_sequence = not advance_marker(shard, marker, tonumber(step))
   end
   if not shard.move then return end -- check_layout only sets this during resharding.
   local sign, group = string.match(KEYS[3], "^:(.)(.*)$", #shard.prefix + 1)

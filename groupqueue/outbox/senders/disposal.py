@@ -48,6 +48,8 @@ class Outcome(NamedTuple):
     """Whether rows that were being skipped must be listed again."""
     are_pending: bool = False
     """Whether the sent rows are still in the outbox."""
+    needed: Collection[str] = ()
+    """The keys of the groups with a pending row that a duplicate is waiting for."""
 
 
 class Disposal:

@@ -98,15 +98,15 @@ class KeepingDisposal(Disposal):
         unneeded_ids = set()  # Messages such as duplicates, whose rows can be deleted.
         outdated_keys = set()  # Groups that must be listed and sent again.
         missing_tail_ids = set()  # The message ids of the tails that the shard doesn't have.
-        undecided_ids = self._find_undecided_duplicates(reply)
+        undecided = self._find_undecided_duplicates(reply)
         for (position, _due_ms), row in zip(reply.result.kept, reply.rows, strict=True):
-            if position == NOT_STORED and row.envelope.id not in undecided_ids:
+            if position == NOT_STORED and row.envelope.id not in undecided:
                 unneeded_ids.add(row.envelope.id)
                 continue
             if row.envelope.id in durable_ids:
                 continue
-            # The shard lacks earlier messages, or another sender has extended the tail first, or is
-            # about to keep a duplicate's original.
+            # The shard lacks earlier messages, or another sender has extended the tail first, or a
+            # duplicate's original has yet to be kept.
             group_key = queries.get_group_key(row.envelope.group)
             outdated_keys.add(group_key)
             if position == BROKEN:
@@ -120,7 +120,13 @@ class KeepingDisposal(Disposal):
         # A missing tail may just have finished. It was only lost if its row still exists.
         groups_by_lost_id = self._rows.confirm_lost(missing_tail_ids)
         broken = set(groups_by_lost_id.values())
-        return Outcome(sent, outdated_keys, broken, are_pending=reply.result.may_leave)
+        return Outcome(
+            sent,
+            outdated_keys,
+            broken,
+            are_pending=reply.result.may_leave,
+            needed=undecided.values(),
+        )
 
     def restore(self, groups: Collection[str]) -> set[str]:
         """Restore the groups that fit in one call, and return the others."""
@@ -135,22 +141,22 @@ class KeepingDisposal(Disposal):
             return {item.row.envelope.id for item in stored}
         return self._rows.keep(stored)
 
-    def _find_undecided_duplicates(self, reply: Reply) -> set[str]:
-        """Return the ids of the duplicates whose originals are pending.
+    def _find_undecided_duplicates(self, reply: Reply) -> dict[str, str]:
+        """Map the id of each duplicate whose original is pending to that original's group key.
 
         After a loss, such a pair could be sent in the other order, and both rows would be deleted.
         """
         originals = reply.result.duplicates
         if not originals:
-            return set()
-        rows = queries.find(self._using, set(originals.values()), "message_id, refused")
-        pending_ids = {message_id for message_id, rejection in rows if not rejection}
+            return {}
+        rows = queries.find(self._using, set(originals.values()), "message_id, group_key, refused")
+        pending = {message_id: key for message_id, key, rejection in rows if not rejection}
         # An original may wait indefinitely for room in its group, and its duplicates would pile up.
-        pending_ids -= {reply.rows[index].envelope.id for index in reply.result.full}
+        full_ids = {reply.rows[index].envelope.id for index in reply.result.full}
         return {
-            reply.rows[index].envelope.id
+            reply.rows[index].envelope.id: pending[original_id]
             for index, original_id in originals.items()
-            if original_id in pending_ids
+            if original_id in pending and original_id not in full_ids
         }
 
     def _get_stored(self, reply: Reply) -> list[Accepted]:

@@ -53,4 +53,4 @@ class _GroupSender(CommitSender):
             self._send_signals()
 
     def _get_group_keys(self, max_messages: int) -> set[str]:  # noqa: ARG002
-        return self._group_keys - self._worklist.blocked_keys
+        return self._group_keys

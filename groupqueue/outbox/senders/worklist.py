@@ -20,6 +20,8 @@ class Worklist:
         """In sending order."""
         self.blocked_keys: set[str] = set()
         """The keys of the groups that currently cannot accept messages."""
+        self.needed_keys: set[str] = set()
+        """The keys of the groups that a publisher must list as well as its own."""
         self._relists = Counter[str]()
         self._needs_listing = True
 
