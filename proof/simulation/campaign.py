@@ -41,7 +41,7 @@ class Campaign:
         self._shrinks = shrinks
         self._digests: dict[str, str] | None = {} if with_digest else None
         self._started_at = time.monotonic()
-        self._runs = 0
+        self.runs = 0
         self._virtual_seconds = 0.0
         self._counts = Counter[str]()
         self._exemptions = Counter[str]()
@@ -63,7 +63,7 @@ class Campaign:
             raise
         if prints_trace:
             print(plan, *_omit_warmup(outcome.trace), sep="\n")
-        self._runs += 1
+        self.runs += 1
         self._virtual_seconds += outcome.seconds
         self._counts += outcome.counts
         self._exemptions.update(outcome.verdict.exemptions)
@@ -91,7 +91,7 @@ class Campaign:
         for label, digest in sorted((self._digests or {}).items()):
             print(f"Digest of {label}: {digest[:16]}")
         print(
-            f"{self._runs:,} runs in {self.seconds:.0f} s ({self._runs / self.seconds:.1f} per"
+            f"{self.runs:,} runs in {self.seconds:.0f} s ({self.runs / self.seconds:.1f} per"
             f" second) simulated {self._virtual_seconds / 3600:.1f} hours."
             f" {len(self.failures):,} failed."
         )

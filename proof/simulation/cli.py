@@ -70,6 +70,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         campaign.print_report()
     if campaign.failures:
         return 1
+    if not campaign.runs:
+        parser.error(f"the search has no plans from --seed {options.seed} on")
     return 128 + interruptions[0] if interruptions else 0
 
 
