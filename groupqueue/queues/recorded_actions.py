@@ -54,7 +54,7 @@ MAX_SEND_SECONDS = 5.0
 _NOT_RESTORED = "the group's lost messages could not be restored; try again"
 # How error messages begin, before and after the action's script has run.
 _UNCHANGED = "nothing was changed, because"
-_UNRECORDED = "the action may be undone if Redis loses data, because"
+_UNRECORDED = "the action may be undone or incomplete, and must be repeated, because"
 
 
 def perform_and_record(queue: str, call: ScriptCall[T], perform: Perform) -> T:

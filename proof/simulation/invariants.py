@@ -99,7 +99,8 @@ def compare_restored(
         for name in Stored._fields:
             old, new = getattr(stored, name), getattr(copies[stored.id], name)
             is_close = name in IMPRECISE_FIELDS and abs(old - new) <= TOLERANCE_MS
-            if old != new and not is_close:
+            is_dropped = name == "dedup_keys" and not old and _may_drop_key(history, stored.id)
+            if old != new and not (is_close or is_dropped):
                 yield f"a restore would change the {name} of {names[stored.id]} from {old} to {new}"
 
     unordered = {stored.group for stored in before if stored.width}
@@ -134,6 +135,17 @@ def _may_move_twice(history: History) -> bool:
         action.kind == "reshard" and action.began_at < loss.ended_at
         for loss in history.losses
         for action in history.actions
+    )
+
+
+def _may_drop_key(history: History, message_id: str) -> bool:
+    """Return whether a message was enqueued during resharding, after a loss during the same."""
+    [message] = (message for message in history.messages.values() if message.id == message_id)
+    return any(
+        action.began_at < loss.ended_at and loss.at < message.enqueued_at < action.returned_at
+        for loss in history.losses
+        for action in history.actions
+        if action.kind == "reshard"
     )
 
 

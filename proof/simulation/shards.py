@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from proof.simulation.history import History, Loss
+from proof.simulation.history import NEVER, History, Loss
 from proof.simulation.scheduler import Actor, Process, Scheduler
 from proof.simulation.servers import Command, RedisConnection
 from proof.simulation.steps import ANY, Rollback, Split
@@ -117,7 +117,8 @@ class Shard:
         loss = Loss(self._scheduler.tick(), back_to=log[first_lost].at - 1e-6)
         if isinstance(step, Split):
             self._replica.load(log[:first_lost])
-            self._split, self._split_loss = step, loss
+            self._split, self._split_loss = step, loss._replace(until=NEVER)
+            self._history.losses.append(self._split_loss)
         else:
             self.primary.load(log[:first_lost])
             self._history.losses.append(loss)
@@ -131,6 +132,7 @@ class Shard:
             return
         self._split = None
         now = self._scheduler.tick()
+        self._history.losses.remove(self._split_loss)
         self._history.losses.append(self._split_loss._replace(until=now))
         if keep_replica:
             self.primary, self._replica = self._replica, self.primary

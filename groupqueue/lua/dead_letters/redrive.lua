@@ -287,7 +287,7 @@ local function redrive_group(group, due_ms)
   record_first_failures(group, has_new_head)
 end
 
--- Like new messages, those at the tail go behind the scheduled messages that are already due.
+-- The tail is behind the scheduled messages that are already due, as far as one call can promote them.
 if not to_front and is_scheduled_due(shard) then promote_before_publish(shard) end
 local groups, deep_name = select_groups(collect_groups())
 if #groups == 0 then return deep_name and { "deep", deep_name } or { 0 } end

@@ -45,7 +45,12 @@ local function read_positions(shard, database, send, messages)
   for index, value in ipairs(read("HMGET", shard.prefix .. ":kept:" .. database, unpack(ids))) do
     if value then
       local message = messages[index]
-      send.positions[message.id] = parse_kept(message.id, value)
+      local position = parse_kept(message.id, value)
+      -- A task that was cancelled before it was sent has no place in its group, so its row is deleted instead of kept.
+      -- A position could put it ahead of earlier rows, which it would overtake if the cancellation were lost.
+      local is_withdrawn = position == UNKNOWN_POSITION
+        and redis.pcall("HGET", shard.prefix .. ":task:" .. message.id, "cancel") == "removed"
+      if not is_withdrawn then send.positions[message.id] = position end
       send.known[#send.known + 1] = message.number
     end
   end

@@ -133,12 +133,7 @@ class Mirror:
         layout = yield from self._shards.refresh_layout()
         if layout.in_use != shard_count:  # This process had an outdated layout.
             return
-        deletions = {
-            state.get_name(kind, shard): None
-            for kind in state.SHARD_KINDS
-            for shard in range(shard_count, MAX_SHARDS)
-        }
-        state.write(self._rows.using, self._queue, deletions)
+        state.write(self._rows.using, self._queue, dict.fromkeys(_list_retired_names(layout)))
 
     def _synchronize(self, stored: Mapping[bytes, Any], prefix: str) -> Flow[None]:
         """Restore a shard's controls if it may have lost any, and then mirror what it has."""
@@ -268,6 +263,8 @@ class Mirror:
     ) -> dict[bytes, str | None]:
         """Return the writes that make the mirror match a shard's controls. None deletes a name."""
         queue_wide_names = _get_queue_wide_names(shard)
+        # A loss can bring back a retired shard, which must then get the controls of shard 0.
+        retired_names = set(_list_retired_names(layout)) if shard == 0 else set()
 
         def belongs_to_shard(name: bytes) -> bool:
             if state.get_kind(name) in state.GROUP_KINDS:
@@ -288,6 +285,8 @@ class Mirror:
                     del changes[name]  # The mirror is already up to date.
                 elif name not in changes and belongs_to_shard(name):
                     changes[name] = None  # An operator has removed the control.
+                elif name in retired_names:
+                    changes[name] = None
         return changes
 
     def _read_page(
@@ -325,6 +324,12 @@ def _is_group_on_shard(group: str, shard: int, layout: Layout) -> bool:
 
 def _get_token_name(shard: int) -> bytes:
     return state.get_name(state.MIRROR_TOKEN, shard)
+
+
+def _list_retired_names(layout: Layout) -> list[bytes]:
+    """Return the names of the tokens and queue-wide controls of the shards that aren't in use."""
+    shards = range(layout.in_use, MAX_SHARDS)
+    return [state.get_name(kind, shard) for kind in state.SHARD_KINDS for shard in shards]
 
 
 def _get_saved(stored: Mapping[bytes, Any], shard: int) -> _Saved:
