@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
+from proof.simulation.audit_exemptions import AUDIT_EXEMPTIONS
 from proof.simulation.exemptions import EXEMPTIONS
 from proof.simulation.saved_plans import to_file_name
 from proof.simulation.shrinking import shrink
@@ -86,8 +87,10 @@ class Campaign:
         """Print the totals."""
         print("Events: " + ", ".join(f"{n:,} {name}" for name, n in sorted(self._counts.items())))
         print("Runs in which an exemption applied:")
-        for exemption in EXEMPTIONS:
-            print(f"{self._exemptions[exemption.name]:8,}  {exemption.name}")
+        names = [exemption.name for exemption in EXEMPTIONS]
+        names += [exemption.name for exemption in AUDIT_EXEMPTIONS]
+        for name in names:
+            print(f"{self._exemptions[name]:8,}  {name}")
         for label, digest in sorted((self._digests or {}).items()):
             print(f"Digest of {label}: {digest[:16]}")
         print(

@@ -21,7 +21,7 @@ class Verdict(NamedTuple):
 
 def check(history: History) -> Verdict:
     """Return the verdict on a history."""
-    verdict = Verdict([], set())
+    verdict = Verdict([], set(history.audit_exemptions))
     for violation in find_violations(history):
         for exemption in EXEMPTIONS:
             if exemption.applies(history, violation):

@@ -121,8 +121,7 @@ class Director:
             case steps.Jump():
                 self._scheduler.now += step.seconds
             case steps.Rewind():
-                for shard in world.shards:
-                    shard.lag_seconds += step.seconds
+                world.history.rewound_seconds += step.seconds
 
     def _start_worker(self, name: str, index: int, delay_seconds: float) -> None:
         process = Process(name, index)

@@ -190,6 +190,10 @@ class History:
     """The reasons of the dead letters that the operator has found."""
     inconsistencies: list[str] = field(default_factory=list)
     """What the auditor has found in the stores."""
+    audit_exemptions: set[str] = field(default_factory=set)
+    """The names of the exemptions that have applied in audits."""
+    rewound_seconds: float = 0.0
+    """How far the clock of Redis has been set back."""
     leftovers: list[str] = field(default_factory=list)
     """What remained in the database or in Redis, although the queue had time to drain."""
     errors: list[str] = field(default_factory=list)

@@ -9,14 +9,14 @@ from __future__ import annotations
 import itertools
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from typing import Any
 
+from proof.simulation import audit_exemptions as exemptions
 from proof.simulation.history import NEVER, History, Message
 from proof.simulation.stores import Contents, KeptRow, Stored, Tables
 from proof.simulation.violations import list_removals
 
-# Each sender estimates the server's clock for itself, and a stream's ids never go back.
 IMPRECISE_FIELDS = ("expires_ms", "died_ms")
-TOLERANCE_MS = 1000
 
 
 def check_tables(history: History, tables: Tables) -> Iterator[str]:
@@ -47,7 +47,11 @@ def check_shard(history: History, tables: Tables, shard: Contents) -> Iterator[s
             yield f"a shard has the id of {message.name}, but not the message"  # Invariant 1.
         if held[message.id] and message.id in row_ids and not has_id:
             yield f"a shard has {message.name}, which has a row, but not its id"  # Invariant 4.
-        if held[message.id] > 1 and message.id in row_ids and not _may_move_twice(history):
+        if (
+            held[message.id] > 1
+            and message.id in row_ids
+            and not exemptions.may_move_twice(history)
+        ):
             yield f"a shard has {message.name} twice"
 
     names = _get_names(history)
@@ -98,9 +102,7 @@ def compare_restored(
             return
         for name in Stored._fields:
             old, new = getattr(stored, name), getattr(copies[stored.id], name)
-            is_close = name in IMPRECISE_FIELDS and abs(old - new) <= TOLERANCE_MS
-            is_dropped = name == "dedup_keys" and not old and _may_drop_key(history, stored.id)
-            if old != new and not (is_close or is_dropped):
+            if old != new and not _may_differ(history, stored.id, name, old, new):
                 yield f"a restore would change the {name} of {names[stored.id]} from {old} to {new}"
 
     unordered = {stored.group for stored in before if stored.width}
@@ -108,7 +110,7 @@ def compare_restored(
         old_ids = [stored.id for stored in _sort(before) if stored.group == group]
         new_ids = [stored.id for stored in _sort(after) if stored.group == group]
         # Redriven messages wait behind a message in flight, but precede it after a loss.
-        if len(old_ids) > 1 and copies[old_ids[1]].order:
+        if old_ids[0] != new_ids[0] and exemptions.may_pass_head(history, copies[old_ids[1]].order):
             new_ids.remove(old_ids.pop(0))
         swapped = set(itertools.combinations(old_ids, 2)) - set(itertools.combinations(new_ids, 2))
         if any(not _may_swap(history, pair, is_paged=is_paged) for pair in swapped):
@@ -129,34 +131,21 @@ def _is_intact(shard: Contents, row: KeptRow) -> bool:
     return shard.positions.get(row.id) == row.position and row.group not in shard.restoring
 
 
-def _may_move_twice(history: History) -> bool:
-    """Return whether a loss may have left a message on its old shard as well as its new one."""
-    return any(
-        action.kind == "reshard" and action.began_at < loss.ended_at
-        for loss in history.losses
-        for action in history.actions
-    )
-
-
-def _may_drop_key(history: History, message_id: str) -> bool:
-    """Return whether a message was enqueued during resharding, after a loss during the same."""
+def _may_differ(history: History, message_id: str, field: str, old: Any, new: Any) -> bool:
+    if field in IMPRECISE_FIELDS and abs(old - new) <= exemptions.TOLERANCE_MS:
+        return True
+    if field == "died_ms":  # A stream's ids never go back.
+        return exemptions.may_shift_time(history, abs(old - new))
     [message] = (message for message in history.messages.values() if message.id == message_id)
-    return any(
-        action.began_at < loss.ended_at and loss.at < message.enqueued_at < action.returned_at
-        for loss in history.losses
-        for action in history.actions
-        if action.kind == "reshard"
-    )
+    return field == "dedup_keys" and not old and exemptions.may_drop_key(history, message)
 
 
 def _may_swap(history: History, ids: Sequence[str], *, is_paged: bool) -> bool:
     """Return whether a restore may reverse two messages, whose order was never promised."""
     first, second = (message for message in history.messages.values() if message.id in ids)
-    if first.due_at and abs(first.due_at - second.due_at) < 0.001:
-        return first.id > second.id  # A shard breaks this tie by id, and a restore by key.
-    # Rows that don't fit in one page are kept by key, which may not be the order of commits.
-    have_overlapped = second.enqueued_at < first.committed_at
-    return is_paged and have_overlapped and first.transaction != second.transaction
+    if exemptions.is_tied(history, first, second):
+        return True
+    return is_paged and exemptions.have_overlapped(history, first, second)
 
 
 def _may_be_finished(history: History, message: Message) -> bool:

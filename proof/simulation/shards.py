@@ -73,8 +73,6 @@ class Shard:
         """Only the auditor uses the spare server."""
         self.listeners: list[Actor] = []
         """The actors that are waiting for a wake-up signal."""
-        self.lag_seconds = 0.0
-        """How far the servers' clock has been set back."""
         self._scheduler = scheduler
         self._history = history
         self._split: Split | None = None
@@ -87,7 +85,7 @@ class Shard:
 
     def get_time(self) -> float:
         """Return the time on the servers' clock."""
-        return self._scheduler.now - self.lag_seconds
+        return self._scheduler.now - self._history.rewound_seconds
 
     def get_primary(self, process: Process) -> Primary:
         """Return the server that a process uses."""

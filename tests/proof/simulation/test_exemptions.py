@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from proof.simulation.audit_exemptions import AUDIT_EXEMPTIONS, AuditExemption
 from proof.simulation.checker import check
 from proof.simulation.exemptions import EXEMPTIONS, Exemption
 from proof.simulation.history import NEVER, Disturbance, History, Loss, Run, Send
@@ -224,8 +225,10 @@ def _superseded_by_repeat(detected_at=18, read_at=1, sent_at=16.5, task="merge")
     )
 
 
-@pytest.mark.parametrize("exemption", EXEMPTIONS, ids=lambda exemption: exemption.name)
-def test_sentence_is_in_the_manual(exemption: Exemption) -> None:
+@pytest.mark.parametrize(
+    "exemption", [*EXEMPTIONS, *AUDIT_EXEMPTIONS], ids=lambda exemption: exemption.name
+)
+def test_sentence_is_in_the_manual(exemption: Exemption | AuditExemption) -> None:
     page = (ROOT / "docs" / exemption.page).read_text()
     without_links = re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", page)
 

@@ -35,11 +35,22 @@ def audit(events: History | None = None, tables: Any = None, shard: Any = None) 
     ]
 
 
-def compare(before: list[Stored], after: list[Stored]) -> list[str]:
+def compare(
+    before: list[Stored],
+    after: list[Stored],
+    events: History | None = None,
+    *,
+    is_paged: bool = False,
+) -> list[str]:
     ids = {stored.id for stored in before}
     return list(
         invariants.compare_restored(
-            build_history(), ids, Contents(before), Contents(after), now_ms=5000
+            events or build_history(),
+            ids,
+            Contents(before),
+            Contents(after),
+            now_ms=5000,
+            is_paged=is_paged,
         )
     )
 
@@ -117,3 +128,65 @@ def test_rows_are_only_compared_without_a_later_loss_or_unapplied_changes() -> N
     assert list_ids(build_history(), TABLES, SHARD) == {"id0", "id1"}
     assert list_ids(build_history(Loss(1.5)), TABLES, SHARD) == {"id1"}
     assert list_ids(build_history(), TABLES, replace(SHARD, has_changes=True)) == set()
+
+
+def assert_exempt(events: History, found: list[str], name: str, *, is_inside: bool) -> None:
+    assert (len(found), events.audit_exemptions) == ((0, {name}) if is_inside else (1, set()))
+
+
+@pytest.mark.parametrize(("lost_at", "is_inside"), [(3.1, True), (2.9, False)])
+def test_second_copy_needs_a_loss_since_resharding(lost_at: float, *, is_inside: bool) -> None:
+    events = build_history(action("reshard", 3), Loss(lost_at))
+
+    found = audit(events, shard={"messages": [FIRST, SECOND, FIRST]})
+
+    assert_exempt(events, found, "second copy after resharding", is_inside=is_inside)
+
+
+@pytest.mark.parametrize(
+    ("lost_at", "until", "is_inside"),
+    [(1.6, 2.5, True), (1.4, 2.5, False), (2.1, 2.5, False), (1.6, 1.9, False)],
+)
+def test_dropped_key_needs_a_loss_during_resharding(
+    lost_at: float, until: float, *, is_inside: bool
+) -> None:
+    events = build_history(action("reshard", 1.5, until=until), Loss(lost_at))
+
+    found = compare([SECOND], [SECOND._replace(dedup_keys=frozenset({("k", "id1")}))], events)
+
+    assert_exempt(events, found, "dedup key dropped by resharding", is_inside=is_inside)
+
+
+@pytest.mark.parametrize(("died_ms", "is_inside"), [(3000, True), (3001, False)])
+def test_time_only_shifts_as_far_as_the_clock(died_ms: int, *, is_inside: bool) -> None:
+    events = replace(build_history(), rewound_seconds=2)
+
+    found = compare([FIRST._replace(died_ms=died_ms)], [FIRST], events)
+
+    assert_exempt(events, found, "time from a clock that went back", is_inside=is_inside)
+
+
+@pytest.mark.parametrize(("due_at", "is_inside"), [(3.0009, True), (3.0011, False)])
+def test_tie_needs_the_same_millisecond(due_at: float, *, is_inside: bool) -> None:
+    events = history(
+        message("m0", 1, id="id1", due_at=3), message("m1", 2, id="id0", due_at=due_at)
+    )
+
+    found = compare([FIRST, SECOND], [SECOND, FIRST], events)
+
+    assert_exempt(events, found, "tie of due times", is_inside=is_inside)
+
+
+@pytest.mark.parametrize(
+    ("committed_at", "is_paged", "is_inside"),
+    [(2.1, True, True), (1.9, True, False), (2.1, False, False)],
+)
+def test_swap_needs_pages_and_an_overlap(
+    committed_at: float, *, is_paged: bool, is_inside: bool
+) -> None:
+    events = build_history()
+    events.messages["m0"].committed_at = committed_at
+
+    found = compare([SECOND, FIRST], [FIRST, SECOND], events, is_paged=is_paged)
+
+    assert_exempt(events, found, "overlapping transactions across pages", is_inside=is_inside)
