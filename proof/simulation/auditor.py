@@ -62,14 +62,15 @@ class Auditor:
         if not tables.ids:
             return
         first = world.shards[0]
+        routing = Layout.read((first.primary.read("GET", f"{first.prefix}:layout") or b"").decode())
         for number, shard in enumerate(world.active_shards):
             for primary in shard.primaries:
                 contents = read_shard(primary, shard.prefix)
                 layout = Layout.read(contents.layout)
                 if layout.is_changing or layout.shards != world.shard_count:
                     continue  # A group's messages and ids may be anywhere.
-                if number and not first.primary.read("EXISTS", f"{first.prefix}:layout"):
-                    continue  # Some processes take the queue for unsharded.
+                if number and (routing.is_changing or routing.shards != layout.shards):
+                    continue  # Processes follow the layout of shard 0.
                 rows = [row for row in tables.kept if layout.shard_of(row.group) == number]
                 own = replace(tables, kept=rows)
                 token = tables.checkpoint_tokens.get(str(number), "")

@@ -172,6 +172,20 @@ def _is_delayed_in_snapshot(history: History, violation: Violation) -> bool:
 
 
 @_exemption(
+    "purged while running",
+    "reference/api.md",
+    "A running handler isn't stopped, but loses its lease: its outcome is discarded, and a later"
+    " message can start beside it.",
+)
+def _was_purged_while_running(history: History, violation: Violation) -> bool:
+    """The purge falls between the two claims. With `once`, the fence still keeps the order."""
+    return violation.kind == "overtaken" and any(
+        action.kind == "purge" and run.claimed_at < action.last_call_at and not message.is_once
+        for message, run, action in _list_returns(history, violation)
+    )
+
+
+@_exemption(
     "skipped message",
     "concepts/guarantees.md",
     "A group that you let continue without a message gives up that message's place in the order.",

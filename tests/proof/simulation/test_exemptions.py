@@ -106,6 +106,12 @@ def _delayed_in_snapshot(back_to=3, sent_at=7):
     return history(restored, message("m1", 2, 6, due_at=6), Loss(4, back_to))
 
 
+@case("purged while running", {"purged_at": 1.9}, {"purged_at": 7.1}, {"task": "once"})
+def _purged_while_running(purged_at=4, task="plain"):
+    running = message("m0", 1, Run(3, 3, 9), task=task)
+    return history(running, message("m1", 6, 7, task=task), action("purge", purged_at))
+
+
 @case("skipped message", {"later_at": 9.9}, {"later_at": 16.1}, {"redriven_at": 20.1})
 def _skipped(later_at=12, redriven_at=15):
     messages = message("m0", 1, 20), message("m1", 2, later_at)
