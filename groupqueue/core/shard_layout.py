@@ -18,7 +18,9 @@ _MESSAGE_ID = re.compile(rb"[0-9a-f]{12}7[0-9a-f]{19}")
 # "<version> <shards>", optionally followed by "<former shards> <phase>", as in "5 8 4 moving".
 _STORED_LAYOUT = re.compile(r"(\d{1,15}) ([1-9]\d{0,2})(?: ([1-9]\d{0,2}) (listing|moving|moved))?")
 # "<code> <shard> [<detail>] <advice>."
-_ROUTING_ERROR = re.compile(r"\b(SHARDS|GROUPMOVES|MESSAGESMOVE) (\d+) \[([^]]*)\] ?([^.]*)")
+_ROUTING_ERROR = re.compile(
+    r"\b(SHARDS|GROUPMOVES|MESSAGESMOVE|OUTOFSEQUENCE) (\d+) \[([^]]*)\] ?([^.]*)"
+)
 
 
 class Layout(NamedTuple):
@@ -107,6 +109,10 @@ class GroupMigrating(GroupQueueError):
     """Whether to call the group's new shard. Otherwise, wait and call the same shard again."""
 
 
+class OutOfSequence(GroupQueueError):
+    """The shard lacks the previous step of the call's marker, so a retry would fail too."""
+
+
 class MessagesMigrating(GroupQueueError):
     """Nothing was published because some of the groups are migrating to other shards."""
 
@@ -128,6 +134,8 @@ def parse_routing_error(text: str) -> GroupQueueError | None:
         layout_error.shard = int(shard)
         layout_error.stored = detail
         return layout_error
+    if code == "OUTOFSEQUENCE":
+        return OutOfSequence(message)
     if code == "GROUPMOVES":
         group_error = GroupMigrating()
         group_error.has_left = detail == "left"

@@ -30,6 +30,7 @@ from groupqueue.core.calls import Flow, ScriptCall
 from groupqueue.core.calls.common import OperatorAction
 from groupqueue.core.calls.durable import Change, Marker
 from groupqueue.core.calls.operations import PurgeResult
+from groupqueue.core.shard_layout import OutOfSequence
 from groupqueue.database.connection_recovery import discard_if_broken
 from groupqueue.exceptions import GroupQueueError, ServerOutOfMemory, ServerUnavailable
 from groupqueue.outbox import commit_times, pending_rows, queries
@@ -54,7 +55,7 @@ MAX_SEND_SECONDS = 5.0
 _NOT_RESTORED = "the group's lost messages could not be restored; try again"
 # How error messages begin, before and after the action's script has run.
 _UNCHANGED = "nothing was changed, because"
-_UNRECORDED = "the action may be undone or incomplete, and must be repeated, because"
+_UNRECORDED = "the action may be undone if Redis loses data, because"
 
 
 def perform_and_record(queue: str, call: ScriptCall[T], perform: Perform) -> T:
@@ -90,6 +91,9 @@ class _Action:
     def run(self) -> Any:
         """Prepare, run and record the action, and return the script's result."""
         self._prepare()
+        # A shard accepts a first step after any loss, even from a request that arrives late.
+        if not self._marker.has_begun:
+            self._run_flow(self._verify_nothing_lost())
         result = self._perform_marked(self._call)
         for rows in self._tables:
             if connections[rows.using].in_atomic_block:
@@ -251,7 +255,12 @@ class _Action:
     def _perform_marked(self, call: ScriptCall[Any]) -> Any:
         """Like `_perform_routed`, but also make the call the marker's next step."""
         routed = dataclasses.replace(call, route=self._route)
-        return self._perform(self._marker.attach(routed))
+        try:
+            return self._perform(self._marker.attach(routed))
+        except OutOfSequence as error:
+            raise ServerUnavailable(
+                "Redis lost data, or was unreachable, during the action; try again"
+            ) from error
 
 
 class _MessageAction(_Action):
@@ -418,12 +427,6 @@ class _FullPurge(_Purge):
         return PurgeResult(
             groups=max(1, result.groups), messages=result.messages + self._purged_outside_redis
         )
-
-    def _prepare(self) -> None:
-        super()._prepare()
-        # The script mustn't be the marker's first step, which a shard accepts after any loss. A
-        # request that arrived late would then delete newer messages.
-        self._run_flow(self._verify_nothing_lost())
 
     def _handle_full_redis(
         self, rows: KeptRows, lost_groups: Collection[str], error: ServerOutOfMemory

@@ -49,13 +49,18 @@ class Marker:
         self._id = new_id()
         self._step = 0
 
+    @property
+    def has_begun(self) -> bool:
+        """Whether the sequence has had a call."""
+        return self._step > 0
+
     def advance(self) -> tuple[str, int]:
         """Return the arguments that identify the next call."""
         self._step += 1
         return self._id, self._step
 
     def attach(self, call: ScriptCall[_T]) -> ScriptCall[_T]:
-        """Make a routed call the next of the sequence. Only a later call can report a loss."""
+        """Make a routed call the next of the sequence. After a loss, it raises OutOfSequence."""
         marker, step = self.advance()
         # The script has no arguments for a marker, so the step travels as one more routing key.
         step_key = f"{call.prefix}:#{marker} {step}"

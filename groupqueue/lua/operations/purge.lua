@@ -9,8 +9,7 @@
 -- Invariants: lists are deleted with UNLINK, which does not block the server. Settling a purged message
 -- returns "stale". Pauses are kept. A call scans 1,000 holding messages across all groups; any other records are
 -- removed when they are due. It deletes at most 1,000 subgroups, so the caller repeats it for more. A retry gets
--- the first call's counts, so that a request that arrives late can't delete newer messages. A loss can
--- remove those counts, so a call with a marker also deletes nothing unless it is that marker's next step.
+-- the first call's counts, so that a request that arrives late can't delete newer messages.
 --
 -- A holding message was published with `hold`: it waits in its group's list, and blocks the group until it is due. A
 -- subgroup holds one started message of a concurrent group, and `places:<group>` maps each subgroup to its slot state;
@@ -101,7 +100,6 @@ local earlier_groups, earlier_messages = string.match(read("GET", prefix .. ":pu
 if earlier_groups then
   return { tonumber(earlier_groups), tonumber(earlier_messages), list_kept_ids(shard, operation, groups) }
 end
-if shard.is_out_of_sequence then return { 0, 0, {} } end -- The caller's next step reports the loss.
 
 -- Check the type of every list before the first write.
 for _, group in ipairs(groups) do read("LLEN", prefix .. ":q:" .. group) end

@@ -29,9 +29,11 @@ local function check_route(shard)
   check_layout(shard, read("GET", shard.prefix .. ":layout"))
   if KEYS[4] then
     local marker, step = string.match(KEYS[4], "#(%x+) (%d+)$")
-    -- Store the step's number, which lets the caller detect a loss of data between its calls. If an earlier step was
-    -- lost, nothing is stored, and the next step reports that.
-    shard.is_out_of_sequence = not advance_marker(shard, marker, tonumber(step))
+    -- Store the step's number, which lets the caller detect a loss of data between its calls. A request that is out of
+    -- sequence may have arrived after its own retry, and mustn't undo what has happened since.
+    if not advance_marker(shard, marker, tonumber(step)) then
+      reject_call(shard, "OUTOFSEQUENCE", step, "the call is not its marker's next step")
+    end
   end
   if not shard.move then return end -- check_layout only sets this during resharding.
   local sign, group = string.match(KEYS[3], "^:(.)(.*)$", #shard.prefix + 1)
