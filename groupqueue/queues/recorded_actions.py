@@ -93,7 +93,9 @@ class _Action:
         self._prepare()
         # A shard accepts a first step after any loss, even from a request that arrives late.
         if not self._marker.has_begun:
-            self._run_flow(self._verify_nothing_lost())
+            mark = calls.durable.mark(self._prefix, self._marker)
+            # Wait for a failover if the action's own call would.
+            self._perform(dataclasses.replace(mark, fail_fast=self._call.fail_fast))
         result = self._perform_marked(self._call)
         for rows in self._tables:
             if connections[rows.using].in_atomic_block:

@@ -7,6 +7,7 @@ import io
 import time
 from collections.abc import Callable
 from typing import Any
+from unittest import mock
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -450,3 +451,38 @@ def test_retried_purge_names_only_the_message_that_it_has_kept(
     transport.perform(call)
 
     assert kept_ids == (set() if is_finished else {leased_id})
+
+
+def test_action_waits_for_a_failover() -> None:
+    message_id = publish("t", 0, group="group")
+    transport = get_transport()
+    errors = [ServerUnavailable("no primary") for _ in range(20)]
+
+    def attempt(call: Any) -> Any:
+        if errors:
+            raise errors.pop()
+        return type(transport)._attempt(transport, call)
+
+    with (
+        mock.patch.multiple(transport, _attempt=attempt, _failover_timeout_seconds=3600),
+        mock.patch("groupqueue.transport.base.backoff_until", return_value=[0.0] * 20),
+    ):
+        assert get_queue().skip("group", message_id) == "ok"
+
+    assert (errors, dead_payloads()) == ([], [0])
+
+
+def test_action_changes_nothing_if_its_first_step_is_lost(snapshots: Any) -> None:
+    message_id = publish("t", 0, group="group")
+    replica = snapshots.save()
+    transport = get_transport()
+
+    def attempt(call: Any) -> Any:
+        if call.script == "skip":
+            snapshots.restore(replica)
+        return type(transport)._attempt(transport, call)
+
+    with mock.patch.object(transport, "_attempt", attempt), pytest.raises(ServerUnavailable):
+        get_queue().skip("group", message_id)
+
+    assert payloads() == [0]

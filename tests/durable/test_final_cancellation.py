@@ -20,6 +20,8 @@ from groupqueue.outbox.inbox import queries as inbox_queries
 from groupqueue.outbox.inbox import removals
 from groupqueue.outbox.inbox.pruning import InboxPruner
 from groupqueue.outbox.models import InboxRecord
+from groupqueue.outbox.queries import get_group_key
+from groupqueue.outbox.senders.sent_rows import SentRowKeeper
 from groupqueue.queues import cancellation, inbox_cancellation
 from groupqueue.queues.cancellation import CancelStatus
 from groupqueue.tasks import acancel, cancel, task
@@ -494,3 +496,21 @@ def test_duplicate_that_still_has_a_row_is_cancelled_by_its_own_id(snapshots: Sn
 
     snapshots.flush()
     assert drain() == []
+
+
+def test_row_of_a_task_that_was_cancelled_unsent_is_not_kept(snapshots: Snapshots) -> None:
+    book.enqueue(1)
+    result = book.enqueue(2)
+    snapshots.flush()
+    with (
+        mock.patch("groupqueue.outbox.durable.journal.apply_journal", side_effect=SystemExit),
+        pytest.raises(SystemExit),
+    ):
+        cancel(result)
+    assert count_rows() == (2, 0)
+
+    SentRowKeeper("default", "default", get_transport()).keep({get_group_key("account")})
+
+    assert count_rows() == (1, 0)
+    snapshots.flush()
+    assert drain() == [1]

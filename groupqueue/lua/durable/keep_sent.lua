@@ -34,9 +34,11 @@ if shard.move then check_message_routes(shard, messages, database, is_durable) e
 
 -- Read the stored positions, by id, and find the groups that lack earlier messages.
 local send = verify_tails(shard, database, messages, tails)
+local is_known = {}
+for _, number in ipairs(send.known) do is_known[number] = true end
 local unsent = {}
 for _, message in ipairs(messages) do
-  if not send.positions[message.id] then unsent[#unsent + 1] = message.number end
+  if not is_known[message.number] then unsent[#unsent + 1] = message.number end
 end
 -- Without new messages, keep_messages only replaces unusable positions, such as those that resharding has reset.
 local new_messages = {}
