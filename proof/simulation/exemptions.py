@@ -273,6 +273,28 @@ def _is_new_before_restore(history: History, violation: Violation) -> bool:
     return False
 
 
+@_exemption(
+    "new message after a loss during resharding",
+    "operations/resharding.md",
+    "The other groups are restored once resharding has ended. Until then, a new message can run"
+    " although its group was paused.",
+)
+def _is_new_during_resharding(history: History, violation: Violation) -> bool:
+    """The loss, the send and the claim fall within one resharding, in that order."""
+    match violation:
+        case Violation("unpaused", _, Message() as message, Run() as run, _, Control() as pause):
+            return pause.subject == message.group and any(
+                action.began_at < loss.ended_at
+                and loss.at < send.at < run.claimed_at < action.last_call_at
+                for action in history.actions
+                if action.kind == "reshard"
+                for loss in history.losses
+                for send in message.sends
+                if not send.is_restore
+            )
+    return False
+
+
 # Repeats and merges ---------------------------------------------------------------------------
 
 

@@ -210,6 +210,18 @@ def _unsaved_pause(lost_at=10.5, claimed_at=12, restored_at=()):
     return history(message("m0", 1, claimed_at), paused, Loss(lost_at))
 
 
+@case(
+    "new message after a loss during resharding",
+    {"lost_at": 9.9},
+    {"until": 15.9},
+    {"is_restore": True},
+)
+def _new_during_resharding(lost_at=11, until=20, *, is_restore=False):
+    new = message("m0", 15, 16, sends=[Send(15, 15.1, is_restore)])
+    resharding = action("reshard", 10, until=until)
+    return history(new, pause(1, restored_at=[12]), resharding, Loss(lost_at))
+
+
 @case("superseded call after a loss", {"lost_at": 0.9}, {"lost_at": 20.1}, {"task": "merge_once"})
 def _superseded(lost_at=15, task="merge"):
     return history(message("m0", 1, 20, task=task), message("m1", 2, 5, task=task), Loss(lost_at))
