@@ -186,6 +186,21 @@ def _was_purged_while_running(history: History, violation: Violation) -> bool:
 
 
 @_exemption(
+    "waiting row left by a purge",
+    "how-to/durable.md",
+    "It leaves the rows that have a delay, expiry or dedup key",
+)
+def _is_left_by_purge(history: History, violation: Violation) -> bool:
+    """The row was sent from the outbox after the purge began, and before the claim."""
+    return violation.kind == "revived" and any(
+        action.began_at < send.at < run.claimed_at and not send.is_restore
+        for message, run, action in _list_returns(history, violation)
+        if action.kind == "purge" and message.task == "timed"
+        for send in message.sends
+    )
+
+
+@_exemption(
     "skipped message",
     "concepts/guarantees.md",
     "A group that you let continue without a message gives up that message's place in the order.",

@@ -112,6 +112,12 @@ def _purged_while_running(purged_at=4, task="plain"):
     return history(running, message("m1", 6, 7, task=task), action("purge", purged_at))
 
 
+@case("waiting row left by a purge", {"sent_at": 3.9}, {"task": "once"}, {"is_restore": True})
+def _left_by_purge(sent_at=6, task="timed", *, is_restore=False):
+    waiting = message("m0", 1, 7, task=task, sends=[Send(1, sent_at, is_restore)])
+    return history(waiting, action("purge", 4))
+
+
 @case("skipped message", {"later_at": 9.9}, {"later_at": 16.1}, {"redriven_at": 20.1})
 def _skipped(later_at=12, redriven_at=15):
     messages = message("m0", 1, 20), message("m1", 2, later_at)
