@@ -55,7 +55,8 @@ def test_seeds_generate_every_step_action_effect_and_task() -> None:
     ]:
         values = {getattr(step, field) for step in generated if hasattr(step, field)}
         # A restore can't notice a dump that is loaded just after its last check.
-        assert values == set(get_args(choices)) - {"load", "discard"}
+        # The checker can't see the sends of equal calls, whose payloads lack their names.
+        assert values == set(get_args(choices)) - {"load", "discard", "equal"}
 
 
 def test_shrinking_keeps_only_what_the_failure_needs() -> None:
