@@ -61,6 +61,13 @@ def is_mirrored(world: World, control: Control) -> bool:
     return not any(values)
 
 
+def lacks_token(world: World) -> bool:
+    """Return whether the queue is unsharded, and has no mirror token in Redis."""
+    shard = world.shards[0]
+    is_sharded = shard.primary.read("EXISTS", f"{shard.prefix}:layout")
+    return not (is_sharded or shard.primary.read("HGET", f"{shard.prefix}:meta", "mirrored"))
+
+
 def has_saved_tokens(world: World) -> bool:
     """Return whether each shard has its saved mirror token, so that no restore is outstanding."""
     mirror = _read_mirror(world)

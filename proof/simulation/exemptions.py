@@ -257,6 +257,23 @@ def _is_removal_saved_too_late(history: History, violation: Violation) -> bool:
 
 
 @_exemption(
+    "removal without a mirror token",
+    "internals/durability.md",
+    "If a loss leaves it without any token, a removal that precedes the restore is undone.",
+)
+def _is_removal_before_restore(history: History, violation: Violation) -> bool:
+    """The removal follows a loss of every token, before the relay has had the time to restore."""
+    match violation:
+        case Violation("unsaved", control=Control(lacks_token=True, began_at=at)):
+            ends = [period.ended_at for period in history.disturbances if period.began_at < at]
+            return any(
+                loss.at < at < max([loss.ended_at, *ends]) + MAX_RESTORE_SECONDS
+                for loss in history.losses
+            )
+    return False
+
+
+@_exemption(
     "pause lost before it was saved",
     "how-to/durable.md",
     "Changes to stops, pauses and rate limits that the relay hadn't saved yet.",

@@ -135,6 +135,8 @@ class Control:
     """Whether it was still in force when the plan ended."""
     settled_at: float = NEVER
     """When Redis was first seen to agree with it, after the last fault."""
+    lacks_token: bool = False
+    """For a removal, whether the queue had neither a shard layout nor any mirror token."""
     mark: str = ""
     """A part of its value that tells it from the earlier controls of its subject."""
 

@@ -111,6 +111,7 @@ class Operator:
         subject = self._step.subject
         previous = self._get_control()
         control = self._add_control(is_set=False)
+        control.lacks_token = controls.lacks_token(self._world)
         if subject == WHOLE_QUEUE:
             has_changed = self._queue.start()
         elif subject == TOPIC:

@@ -225,7 +225,7 @@ def _check_final_state(history: History, control: Control) -> Iterator[Violation
     name = f"the {'control' if control.is_set else 'removal'} of {control.subject}"
     calm_since = max(history.calm_since, history.ended_at)  # Until then, nobody looks.
     if control.saved_at == NEVER:
-        yield Violation("unsaved", f"{name} was never saved in the database")
+        yield Violation("unsaved", f"{name} was never saved in the database", control=control)
     elif control.settled_at == NEVER:
         yield Violation("control lost", f"{name} was saved, and then undone", control=control)
     elif control.settled_at > calm_since + MAX_RESTORE_SECONDS:

@@ -228,6 +228,12 @@ def _new_during_resharding(lost_at=11, until=20, *, is_restore=False):
     return history(new, pause(1, restored_at=[12]), resharding, Loss(lost_at))
 
 
+@case("removal without a mirror token", {"at": 25.1}, {"lacks_token": False})
+def _removal_without_token(at=11, *, lacks_token=True):
+    removal = pause(at, is_set=False, saved_at=NEVER, is_final=True, lacks_token=lacks_token)
+    return history(removal, Loss(10, 1))
+
+
 @case("superseded call after a loss", {"lost_at": 0.9}, {"lost_at": 20.1}, {"task": "merge_once"})
 def _superseded(lost_at=15, task="merge"):
     return history(message("m0", 1, 20, task=task), message("m1", 2, 5, task=task), Loss(lost_at))

@@ -97,3 +97,10 @@ def test_failure_leaves_a_shrunk_plan_and_a_trace_that_replay(tmp_path: Path) ->
 def test_revert_that_no_longer_applies_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(OutdatedRevert, match=r"checking\.py"), revert(tmp_path, [NEVER_RESTORES]):
         pass
+
+
+def test_search_that_selects_no_plans_is_rejected() -> None:
+    result = simulate("--small=running", "--seed=999999")
+
+    assert result.returncode == 2
+    assert "no plans" in result.stderr
