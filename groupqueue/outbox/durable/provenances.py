@@ -93,11 +93,12 @@ def establish(
     """
     if _has_vanished(rows, stored):  # A dump may be about to insert its own provenance.
         return None
-    _seen.add((rows.config.name, rows.using))
+    key = (rows.config.name, rows.using)
     while True:
         if stored is None:
             provenance = _build_provenance(rows)
         else:
+            _seen.add(key)
             is_copy = yield from is_new_copy(rows, stored)
             if not is_copy:
                 return get_inherited(stored)
@@ -106,6 +107,7 @@ def establish(
             rows.using, rows.config.name, state.PROVENANCE, stored, provenance
         )
         if is_replaced:
+            _seen.add(key)  # Any earlier, a failed write would look like a vanished provenance.
             break
         stored = read(rows)  # Another process has written a provenance first.
     inherited = get_inherited(provenance)
