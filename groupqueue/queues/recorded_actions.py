@@ -91,11 +91,6 @@ class _Action:
     def run(self) -> Any:
         """Prepare, run and record the action, and return the script's result."""
         self._prepare()
-        # A shard accepts a first step after any loss, even from a request that arrives late.
-        if not self._marker.has_begun:
-            mark = calls.durable.mark(self._prefix, self._marker)
-            # Wait for a failover if the action's own call would.
-            self._perform(dataclasses.replace(mark, fail_fast=self._call.fail_fast))
         result = self._perform_marked(self._call)
         for rows in self._tables:
             if connections[rows.using].in_atomic_block:
@@ -115,12 +110,19 @@ class _Action:
                 queries.read_database_name(rows.using)
         for _ in range(MAX_TRIES):
             # The marker only has to span from the check that finds nothing lost.
-            self._marker = Marker()
+            self._start_marker()
             # This stops at the first database that needs a restore. The next try checks all again.
             is_ready = all(self._check_or_restore(rows) for rows in self._tables)
             if is_ready:
                 return
         raise ServerUnavailable(_NOT_RESTORED)
+
+    def _start_marker(self) -> None:
+        """Make a first step that changes nothing, since a shard accepts it however late it is."""
+        self._marker = Marker()
+        mark = calls.durable.mark(self._prefix, self._marker)
+        # Wait for a failover if the action's own call would. The checks that follow don't wait.
+        self._perform(dataclasses.replace(mark, fail_fast=self._call.fail_fast))
 
     def _check_or_restore(self, rows: KeptRows) -> bool:
         """Return True if the script can run, or False after a restore, which must be checked."""

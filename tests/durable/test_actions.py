@@ -453,8 +453,17 @@ def test_retried_purge_names_only_the_message_that_it_has_kept(
     assert kept_ids == (set() if is_finished else {leased_id})
 
 
-def test_action_waits_for_a_failover() -> None:
-    message_id = publish("t", 0, group="group")
+@pytest.mark.parametrize("action", ["skip", "purge", "cancel", "reschedule"])
+def test_action_waits_for_a_failover(action: str) -> None:
+    head_id = publish("t", 0, group="group")
+    delayed_id = publish("t", 1, group="group", delay=3600)
+    queue = get_queue()
+    perform, remaining = {
+        "skip": (lambda: queue.skip("group", head_id), []),
+        "purge": (lambda: queue.purge("group"), []),
+        "cancel": (lambda: queue.cancel(delayed_id), [0]),
+        "reschedule": (lambda: queue.reschedule(delayed_id, delay=60), [0]),
+    }[action]
     transport = get_transport()
     errors = [ServerUnavailable("no primary") for _ in range(20)]
 
@@ -467,9 +476,9 @@ def test_action_waits_for_a_failover() -> None:
         mock.patch.multiple(transport, _attempt=attempt, _failover_timeout_seconds=3600),
         mock.patch("groupqueue.transport.base.backoff_until", return_value=[0.0] * 20),
     ):
-        assert get_queue().skip("group", message_id) == "ok"
+        assert perform()
 
-    assert (errors, dead_payloads()) == ([], [0])
+    assert (errors, payloads()) == ([], remaining)
 
 
 def test_action_changes_nothing_if_its_first_step_is_lost(snapshots: Any) -> None:

@@ -49,11 +49,6 @@ class Marker:
         self._id = new_id()
         self._step = 0
 
-    @property
-    def has_begun(self) -> bool:
-        """Whether the sequence has had a call."""
-        return self._step > 0
-
     def advance(self) -> tuple[str, int]:
         """Return the arguments that identify the next call."""
         self._step += 1
