@@ -331,14 +331,13 @@ class TransitionChecker:
 
     def _update_order(self) -> None:
         order, joins = self.states.order, [move for move in self.changes.moves if move.is_join]
-        if self.script == "redrive":
-            self._order_redriven()
-            return
         for move in joins:
             is_new = split_subgroup(move.group)[1] or move.id in self.changes.unscheduled
             if is_new and self.states.is_waiting(move.id):
                 order.put_last(move.group, move.id)
-        # Published messages must follow promoted ones, in the order in which they were sent.
+        # Redriven and published messages must follow promoted ones, in the order of the request.
+        if self.script == "redrive":
+            self._order_redriven()
         joined = {move.id for move in joins}
         for message in self.sent.values():
             if message.id in joined:

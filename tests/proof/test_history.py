@@ -41,13 +41,16 @@ class Run:
         """Publish messages of all kinds."""
         rng = random.Random(seed)
         for _ in range(60):
-            envelopes = [self._envelope(rng) for _ in range(rng.randint(1, 3))]
-            for phase in ("invoke", "ok"):
-                for envelope in envelopes:
-                    fields = {"id": envelope.id, "group": envelope.group, "queue": self.queue}
-                    self.recorder.write("publish", phase=phase, **fields)  # type: ignore[arg-type]
-                if phase == "invoke":
-                    self.transport.publish_envelopes(envelopes)
+            self.send([self._envelope(rng) for _ in range(rng.randint(1, 3))])
+
+    def send(self, envelopes: list[Envelope]) -> None:
+        """Publish messages in one call, and log that call."""
+        for phase in ("invoke", "ok"):
+            for envelope in envelopes:
+                fields = {"id": envelope.id, "group": envelope.group, "queue": self.queue}
+                self.recorder.write("publish", phase=phase, **fields)  # type: ignore[arg-type]
+            if phase == "invoke":
+                self.transport.publish_envelopes(envelopes)
 
     def _envelope(self, rng: random.Random) -> Envelope:
         group, kind = rng.choice(GROUPS), rng.random()
@@ -186,6 +189,21 @@ def test_concurrent_clients_cause_no_violations(run: Run):
     assert verdict.findings == ()
     assert verdict.published == verdict.confirmed > 100
     assert min(verdict.delivered, verdict.redelivered, verdict.stale_settles) > 0
+
+
+def test_redrive_to_the_tail_may_promote_a_message(run: Run):
+    skipped, later = (Envelope(new_id(), "a", 0, b"body") for _ in range(2))
+    delayed = Envelope(new_id(), "a", 0, b"body", EnvelopeOptions(due="+3600000"))
+    run.send([skipped, delayed])
+    run.transport.perform(calls.dead_letters.skip(run.prefix, "a", skipped.id))
+    [(entry, _fields)] = run.redis.xrange(f"{run.prefix}:dead")
+    run.redis.zadd(f"{run.prefix}:scheduled", {delayed.id: 1}, xx=True)  # It is now due.
+
+    run.transport.perform(calls.dead_letters.redrive(run.prefix, [entry.decode()], to_tail=True))
+    run.send([later])
+
+    assert run.drain().findings == ()
+    assert [lease.id for lease in run.leases] == [delayed.id, skipped.id, later.id]
 
 
 def test_externally_deleted_message_is_reported_lost(run: Run):
