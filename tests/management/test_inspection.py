@@ -350,8 +350,12 @@ def test_halted_groups_are_listed_before_other_held_groups(
     assert run_cli("stats", "--json").document["halted"] == 1
     assert run_cli("groups", "--limit", 1, "--json").document["groups"][-1]["group"] == "halted"
     views = run_cli("groups", "--state", "held", "--all", "--json").document["groups"]
-    paused = [f"paused-{number:03}" for number in range(300)]
-    assert [view["group"] for view in views] == ["halted", *paused]
+    halted, *paused = views
+    assert halted["group"] == "halted"
+    assert sorted(view["group"] for view in paused) == [f"paused-{n:03}" for n in range(300)]
+    # The server's clock can go back, so the times needn't follow the order of the calls.
+    times = [datetime.datetime.fromisoformat(view["held_since"]) for view in paused]
+    assert times == sorted(times)
 
 
 def test_listing_all_groups_is_allowed_only_for_the_held_state(
