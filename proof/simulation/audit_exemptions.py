@@ -108,6 +108,17 @@ def have_overlapped(_history: History, first: Message, second: Message) -> bool:
 
 
 @_exemption(
+    "overlapping transactions in commit order",
+    "internals/durability.md",
+    "Without pages, they're restored either in the shard's order or in the order of their commits.",
+)
+def follow_commits(_history: History, ahead: Message, behind: Message) -> bool:
+    """The message that the shard has behind was committed during the other's transaction."""
+    is_during = ahead.enqueued_at < behind.committed_at < ahead.committed_at
+    return is_during and ahead.transaction != behind.transaction
+
+
+@_exemption(
     "redriven behind a lease",
     "internals/durability.md",
     "Messages that were redriven to the front precede all others",

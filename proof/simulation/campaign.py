@@ -9,6 +9,8 @@ from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
+from django.template.defaultfilters import pluralize
+
 from proof.simulation.audit_exemptions import AUDIT_EXEMPTIONS
 from proof.simulation.exemptions import EXEMPTIONS
 from proof.simulation.saved_plans import to_file_name
@@ -94,7 +96,8 @@ class Campaign:
         for label, digest in sorted((self._digests or {}).items()):
             print(f"Digest of {label}: {digest[:16]}")
         print(
-            f"{self.runs:,} runs in {self.seconds:.0f} s ({self.runs / self.seconds:.1f} per"
+            f"{self.runs:,} run{pluralize(self.runs)} in {self.seconds:.0f} s"
+            f" ({self.runs / self.seconds:.1f} per"
             f" second) simulated {self._virtual_seconds / 3600:.1f} hours."
             f" {len(self.failures):,} failed."
         )

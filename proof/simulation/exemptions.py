@@ -6,6 +6,7 @@ its docstring gives. Its tests have a history inside that window, and histories 
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -96,6 +97,23 @@ def _is_interrupted(history: History, violation: Violation) -> bool:
         for _message, run, action in _list_returns(history, violation)
         for loss in history.losses
         if not action.is_refused
+    )
+
+
+@_exemption(
+    "skipped message that was moved twice",
+    "internals/durability.md",
+    "An operator who skips such a message only removes one of the copies.",
+)
+def _is_second_copy(history: History, violation: Violation) -> bool:
+    """The order is: a move, a return to the state before it, another move, the claim."""
+    return any(
+        loss.back_to <= first <= loss.ended_at and loss.at <= second < run.claimed_at
+        for message, run, action in _list_returns(history, violation)
+        if action.kind == "skip"
+        for first, second in itertools.combinations(message.moved_at, 2)
+        for loss in history.losses
+        if loss.back_to is not None
     )
 
 

@@ -9,6 +9,8 @@ from typing import NamedTuple
 from proof.simulation.steps import TOPIC, WHOLE_QUEUE
 
 NEVER = math.inf
+DUE_ROUNDING_SECONDS = 0.001
+"""A due time is rounded up to a whole millisecond."""
 
 
 @dataclass
@@ -63,6 +65,8 @@ class Message:
     """When its row was first seen to be gone. Only recorded if the task could be repeated."""
     runs: list[Run] = field(default_factory=list)
     sends: list[Send] = field(default_factory=list)
+    moved_at: list[float] = field(default_factory=list)
+    """The times at which resharding has passed it to another shard."""
 
     @property
     def is_once(self) -> bool:
@@ -89,7 +93,8 @@ class Message:
         if "abandoning" in (self.task, other.task):  # Its dead letters give up their places.
             return False
         if self.due_at:  # It joins its group when it's due.
-            return not other.due_at and max(self.due_at, self.committed_at) < other.enqueued_at
+            joined_at = max(self.due_at + DUE_ROUNDING_SECONDS, self.committed_at)
+            return not other.due_at and joined_at < other.enqueued_at
         if self.transaction == other.transaction:
             return self.enqueued_at < other.enqueued_at
         return self.committed_at < other.enqueued_at

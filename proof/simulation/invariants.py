@@ -141,11 +141,14 @@ def _may_differ(history: History, message_id: str, field: str, old: Any, new: An
 
 
 def _may_swap(history: History, ids: Sequence[str], *, is_paged: bool) -> bool:
-    """Return whether a restore may reverse two messages, whose order was never promised."""
+    """Return whether a restore may reverse two messages, given in the shard's order."""
     first, second = (message for message in history.messages.values() if message.id in ids)
     if exemptions.is_tied(history, first, second):
         return True
-    return is_paged and exemptions.have_overlapped(history, first, second)
+    if is_paged:
+        return exemptions.have_overlapped(history, first, second)
+    ahead, behind = (first, second) if first.id == ids[0] else (second, first)
+    return exemptions.follow_commits(history, ahead, behind)
 
 
 def _may_be_finished(history: History, message: Message) -> bool:

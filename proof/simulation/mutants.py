@@ -42,7 +42,7 @@ MUTATED = (
     "groupqueue/lua/durable",
 )
 _FAILURE = re.compile(r"^FAILED (?!.*: outdated plan: )(.*)", re.MULTILINE)
-_TOTALS = re.compile(r"^[\d,]+ runs in ", re.MULTILINE)
+_TOTALS = re.compile(r"^[\d,]+ runs? in ", re.MULTILINE)
 
 
 class Edit(NamedTuple):

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from proof.simulation import controls
-from proof.simulation.history import NEVER, Send
+from proof.simulation.history import NEVER, Message, Send
 from proof.simulation.scheduler import Process
 from proof.simulation.shards import Primary, Shard
 from proof.simulation.world import World
@@ -22,12 +22,16 @@ def record_sends(
     """Record the rows that a call has passed to Redis. `read_at` has the ids that it carries."""
     if script not in SENDING_SCRIPTS:
         return
-    text = " ".join(arguments)
-    for message in world.find_messages(text):
-        # A call also carries the ids of earlier messages, but not their payloads.
-        if f'"{message.name}"' in text:
-            send = Send(read_at[message.id], world.scheduler.now, is_restore=script == "restore")
-            message.sends.append(send)
+    for message in _find_payloads(world, arguments):
+        send = Send(read_at[message.id], world.scheduler.now, is_restore=script == "restore")
+        message.sends.append(send)
+
+
+def record_moves(world: World, script: str, arguments: Sequence[str]) -> None:
+    """Record the messages that resharding has passed to their new shard."""
+    if script == "unpack":
+        for message in _find_payloads(world, arguments):
+            message.moved_at.append(world.scheduler.now)
 
 
 def record_fetch(world: World, process: Process, arguments: Sequence[str], reply: Any) -> None:
@@ -102,3 +106,9 @@ def watch_controls(world: World, script: str, shard: Shard, primary: Primary) ->
         is_back = controls.is_set_on(shard, primary, control.subject)
         if is_back and controls.is_set_elsewhere(world, shard, control.subject):
             control.restored_at.append(world.scheduler.now)
+
+
+def _find_payloads(world: World, arguments: Sequence[str]) -> list[Message]:
+    """Return the messages that a call carries, leaving out those that it only names by id."""
+    text = " ".join(arguments)
+    return [message for message in world.find_messages(text) if f'"{message.name}"' in text]

@@ -80,6 +80,7 @@ def _execute(_node: Node, command: tuple[Any, ...], _confirmation: object = None
             actor.on_redis_call()
         if isinstance(reply, list) and reply[:1] == [b"ok"]:
             observers.record_sends(world, script, arguments, read_at)
+            observers.record_moves(world, script, arguments)
         if script == "fetch":
             observers.record_fetch(world, actor.process, arguments, reply)
         elif script == "supersede":

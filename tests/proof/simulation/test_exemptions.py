@@ -67,6 +67,20 @@ def _interrupted_action(lost_at=15, until=NEVER, later_at=12):
 
 
 @case(
+    "skipped message that was moved twice",
+    {"back_to": 3.1},
+    {"back_to": None},
+    {"moved_at": (3, 3.9)},
+    {"moved_at": (4.1, 5)},
+    {"moved_at": (3, 20.1)},
+    {"kind": "purge"},
+)
+def _second_copy(back_to=2, moved_at=(3, 5), kind="skip"):
+    moved = message("m0", 1, 20, moved_at=list(moved_at))
+    return history(moved, action(kind, 10), Loss(4, back_to))
+
+
+@case(
     "removed message from a stalled process",
     {"read_at": 11.1},
     {"read_at": 10.6, "lost_at": 10.5},

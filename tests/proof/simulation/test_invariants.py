@@ -190,3 +190,28 @@ def test_swap_needs_pages_and_an_overlap(
     found = compare([SECOND, FIRST], [FIRST, SECOND], events, is_paged=is_paged)
 
     assert_exempt(events, found, "overlapping transactions across pages", is_inside=is_inside)
+
+
+@pytest.mark.parametrize(
+    ("committed_at", "transaction", "is_inside"), [(2.1, 1, True), (1.9, 1, False), (2.1, 2, False)]
+)
+def test_swap_without_pages_must_follow_the_commits(
+    committed_at: float, transaction: float, *, is_inside: bool
+) -> None:
+    events = build_history()
+    events.messages["m0"].committed_at = committed_at
+    events.messages["m0"].transaction = transaction
+
+    found = compare([FIRST, SECOND], [SECOND, FIRST], events)
+
+    assert_exempt(events, found, "overlapping transactions in commit order", is_inside=is_inside)
+
+
+@pytest.mark.parametrize(("order", "is_inside"), [("5", True), ("", False)])
+def test_only_a_redriven_message_passes_the_head(order: str, *, is_inside: bool) -> None:
+    events = build_history()
+    second = SECOND._replace(order=order)
+
+    found = compare([FIRST, second], [second, FIRST], events)
+
+    assert_exempt(events, found, "redriven behind a lease", is_inside=is_inside)

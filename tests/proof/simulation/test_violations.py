@@ -37,7 +37,7 @@ INVALID = {
     "rolled back": ("uncommitted", history(message("m0", 1, 2, committed_at=NEVER))),
     "declined": ("declined", history(message("m0", 1, 3, declined_at=2))),
     "wrong order": ("overtaken", history(message("m0", 1, 4), message("m1", 2, 3))),
-    "overdue": ("overtaken", history(message("m0", 1, 9, due_at=2), message("m1", 3, 4))),
+    "overdue": ("overtaken", history(message("m0", 1, 9, due_at=2), message("m1", 2.0011, 4))),
     "superseded once call": (
         "superseded",
         history(message("m0", 1, 2, task="merge_once", superseded_at=3)),
@@ -75,6 +75,7 @@ VALID = {
     "in order": history(message("m0", 1, 3), message("m1", 2, 4)),
     "concurrent transactions": history(message("m0", 1, 5, committed_at=3), message("m1", 2, 4)),
     "delayed": history(message("m0", 1, 5, due_at=5), message("m1", 2, 3)),
+    "due time rounded up": history(message("m0", 1, 9, due_at=2), message("m1", 2.0009, 4)),
     "brought forward": history(message("m0", 1, 4, due_at=9), action("reschedule", 2, due_at=4)),
     "declined": history(message("m0", 1, Run(2, 2, has_declined=True), declined_at=3)),
     "asked to stop": history(
