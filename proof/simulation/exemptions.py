@@ -106,15 +106,31 @@ def _is_interrupted(history: History, violation: Violation) -> bool:
     "An operator who skips such a message only removes one of the copies.",
 )
 def _is_second_copy(history: History, violation: Violation) -> bool:
-    """The order is: a move, a return to the state before it, another move, the claim."""
-    return any(
-        loss.back_to <= first <= loss.ended_at and loss.at <= second < run.claimed_at
-        for message, run, action in _list_returns(history, violation)
-        if action.kind == "skip"
-        for first, second in itertools.combinations(message.moved_at, 2)
-        for loss in history.losses
-        if loss.back_to is not None
-    )
+    """The order is: a move, a return to the state before it, another move, the claim.
+
+    The skip follows the first move. The copy lasts until it's skipped too, or Redis is emptied.
+    """
+    for message, run, action in _list_returns(history, violation):
+        skips = [
+            other
+            for other in list_removals(history, message)
+            if other.kind == "skip" and other.returned_at < run.claimed_at
+        ]
+        if action.kind != "skip" or len(skips) >= len(message.moved_at):
+            continue
+        for first, second in itertools.combinations(message.moved_at, 2):
+            is_copied = any(
+                loss.back_to <= first <= loss.ended_at and loss.at <= second < run.claimed_at
+                for loss in history.losses
+                if loss.back_to is not None
+            )
+            is_emptied = any(
+                loss.back_to is None and second < loss.at < run.claimed_at
+                for loss in history.losses
+            )
+            if is_copied and not is_emptied and first < action.returned_at:
+                return True
+    return False
 
 
 @_exemption(

@@ -74,10 +74,13 @@ def _interrupted_action(lost_at=15, until=NEVER, later_at=12):
     {"moved_at": (4.1, 5)},
     {"moved_at": (3, 20.1)},
     {"kind": "purge"},
+    {"acted_at": 1.4, "back_to": 2.5},
+    {"later": [action("skip", 18.9)]},
+    {"later": [Loss(19.9)]},
 )
-def _second_copy(back_to=2, moved_at=(3, 5), kind="skip"):
+def _second_copy(back_to=2, moved_at=(3, 5), kind="skip", acted_at=10, later=()):
     moved = message("m0", 1, 20, moved_at=list(moved_at))
-    return history(moved, action(kind, 10), Loss(4, back_to))
+    return history(moved, action(kind, acted_at), Loss(4, back_to), *later)
 
 
 @case(
