@@ -119,10 +119,9 @@ class _Action:
 
     def _start_marker(self) -> None:
         """Make a first step that changes nothing, since a shard accepts it however late it is."""
-        self._marker = Marker()
-        mark = calls.durable.mark(self._prefix, self._marker)
+        start = calls.durable.start_marker(self._prefix)
         # Wait for a failover if the action's own call would. The checks that follow don't wait.
-        self._perform(dataclasses.replace(mark, fail_fast=self._call.fail_fast))
+        self._marker = self._perform(dataclasses.replace(start, fail_fast=self._call.fail_fast))
 
     def _check_or_restore(self, rows: KeptRows) -> bool:
         """Return True if the script can run, or False after a restore, which must be checked."""

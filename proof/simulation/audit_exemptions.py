@@ -110,7 +110,8 @@ def have_overlapped(_history: History, first: Message, second: Message) -> bool:
 @_exemption(
     "overlapping transactions in commit order",
     "internals/durability.md",
-    "Without pages, they're restored either in the shard's order or in the order of their commits.",
+    "Without pages, their rows are kept either in the shard's order or in the order of their"
+    " commits",
 )
 def follow_commits(_history: History, ahead: Message, behind: Message) -> bool:
     """The message that the shard has behind was committed during the other's transaction."""

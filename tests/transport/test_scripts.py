@@ -30,9 +30,7 @@ SCRIPTS, SECTIONS, PARTS = lua_files.script_names(), lua_files.section_names(), 
 
 
 def new_marker() -> calls.durable.Marker:
-    marker = calls.durable.Marker()
-    marker._id = "marker-1"
-    return marker
+    return calls.durable.Marker("marker-1")
 
 
 FIRST_STEP = {"marker": "marker-1", "step": 1}

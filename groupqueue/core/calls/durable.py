@@ -45,9 +45,9 @@ class Marker:
     A step that reads is never retried: two primaries could record it, but only one would reply.
     """
 
-    def __init__(self) -> None:
-        self._id = new_id()
-        self._step = 0
+    def __init__(self, marker_id: str = "", step: int = 0) -> None:
+        self._id = marker_id or new_id()
+        self._step = step
 
     def advance(self) -> tuple[str, int]:
         """Return the arguments that identify the next call."""
@@ -178,6 +178,16 @@ def split_ids(ids: Sequence[str]) -> list[Sequence[str]]:
     if not ids:
         return [[]]
     return list(chunked(ids, MAX_KEPT_PER_CALL))
+
+
+def start_marker(prefix: str) -> ScriptCall[Marker]:
+    """Start a sequence. Each attempt gets its own id, so a late request can't restart it."""
+
+    def decode(reply: Reply) -> Marker:
+        _status, marker_id = reply
+        return Marker(marker_id.decode(), step=1)
+
+    return ScriptCall("mark", prefix, Marker().advance(), decode, repeatable=True, fail_fast=True)
 
 
 def mark(prefix: str, marker: Marker) -> ScriptCall[str]:

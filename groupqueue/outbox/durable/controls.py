@@ -151,8 +151,7 @@ class Mirror:
         if _may_have_lost_controls(saved, preview):
             # Start the marker before reading the mirror. Otherwise, a pass that was suspended
             # for a long time could restore outdated controls after a later loss.
-            status = yield calls.durable.mark(prefix, marker)
-            Marker.verify(status)
+            marker = yield calls.durable.start_marker(prefix)
             provenance = stored.get(state.PROVENANCE)
             names = [state.PROVENANCE, _get_token_name(shard)]
             stored = state.read(self._rows.using, self._queue, names)

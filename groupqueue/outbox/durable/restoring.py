@@ -136,9 +136,7 @@ class Restorer:
             skipped.update(self._find_inherited_groups(groups))
             groups = [group for group in groups if group not in skipped]
         # Start the marker before reading any rows, so that it limits their age; see `_send`.
-        marker = Marker()
-        status = yield calls.durable.mark(prefix, marker)
-        Marker.verify(status)
+        marker = yield calls.durable.start_marker(prefix)
         # If a dump was loaded while this flow was suspended, any row may now be inherited.
         if provenances.suggests_dump(self._rows, self._provenance, provenances.read(self._rows)):
             raise ServerUnavailable("the database was replaced while messages were being restored")
