@@ -43,6 +43,7 @@ class Marker:
     calls.
 
     A step that reads is never retried: two primaries could record it, but only one would reply.
+    Only such a step may be the first of a new `Marker()`. Otherwise, use `start_marker`.
     """
 
     def __init__(self, marker_id: str = "", step: int = 0) -> None:
@@ -191,7 +192,7 @@ def start_marker(prefix: str) -> ScriptCall[Marker]:
 
 
 def mark(prefix: str, marker: Marker) -> ScriptCall[str]:
-    """Record the next step of a sequence. Pass the result to `Marker.verify`."""
+    """Record the next step of a sequence that has started. Pass the result to `Marker.verify`."""
     return ScriptCall(
         "mark", prefix, marker.advance(), decode_status, repeatable=True, fail_fast=True
     )
