@@ -110,6 +110,7 @@ local function assign_positions(shard, database, send, messages, new_messages)
   local highest = {} -- By group, the highest position among this call's messages.
   local taken = {} -- By group, the set of these positions.
   local unplaced = {} -- The messages that need a position, in order.
+  local has_unplaced = {} -- The set of their groups.
   -- Find the stored messages whose positions are unusable.
   for _, message in ipairs(messages) do
     local group = message.group
@@ -120,7 +121,9 @@ local function assign_positions(shard, database, send, messages, new_messages)
       local is_too_low = position <= (send.last[group] or 0)
       -- Senders that ignore each other's rows get equal positions if the clock has gone back.
       local is_taken = taken[group][position]
-      if is_too_low or is_taken then unplaced[#unplaced + 1] = message end
+      if is_too_low or is_taken then has_unplaced[group] = true end
+      -- A new position is the highest, so the group's following messages need new ones too, to stay behind it.
+      if has_unplaced[group] then unplaced[#unplaced + 1] = message end
       taken[group][position] = true
       highest[group] = math.max(highest[group] or 0, position)
     end
