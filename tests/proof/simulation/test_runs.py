@@ -73,6 +73,7 @@ def test_saved_plan_fails_if_it_misses_a_point(tmp_path: Path) -> None:
     assert failed == ["trap", "failover", "subject", "release"]
 
 
+@pytest.mark.timeout(1500)  # Shrinking takes many runs, each of which waits in vain for a task.
 def test_failure_leaves_a_shrunk_plan_and_a_trace_that_replay(tmp_path: Path) -> None:
     copy = copy_checkout(ROOT, tmp_path)
     evidence = tmp_path / "evidence"
