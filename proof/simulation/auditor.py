@@ -63,6 +63,9 @@ class Auditor:
             return
         first = world.shards[0]
         routing = Layout.read((first.primary.read("GET", f"{first.prefix}:layout") or b"").decode())
+        # Unless shard 0 has its token, the relay checks all rows again. The other shards' tokens
+        # may then be from before a loss of the layout.
+        is_checkpoint_valid = False
         for number, shard in enumerate(world.active_shards):
             for primary in shard.primaries:
                 contents = read_shard(primary, shard.prefix)
@@ -75,7 +78,10 @@ class Auditor:
                 own = replace(tables, kept=rows)
                 token = tables.checkpoint_tokens.get(str(number), "")
                 yield from invariants.check_shard(history, own, contents)
-                yield from invariants.check_checkpoint(history, own, contents, token)
+                if number == 0 and token in contents.checkpoint_tokens:
+                    is_checkpoint_valid = True
+                if is_checkpoint_valid:
+                    yield from invariants.check_checkpoint(history, own, contents, token)
                 if len(shard.primaries) == 1:
                     yield from self._try_restore(shard, own, contents)
 

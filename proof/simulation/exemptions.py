@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from proof.simulation.history import NEVER, Action, Control, History, Loss, Message, Run
+from proof.simulation.steps import TOPIC, WHOLE_QUEUE
 from proof.simulation.violations import MAX_RESTORE_SECONDS, Violation, list_removals
 
 RECENT_SECONDS = 3.0
@@ -118,7 +119,7 @@ def _is_second_copy(history: History, violation: Violation) -> bool:
         ]
         if action.kind != "skip" or len(skips) >= len(message.moved_at):
             continue
-        for first, second in itertools.combinations(message.moved_at, 2):
+        for first, second in itertools.combinations(message.moved_at.values(), 2):
             is_copied = any(
                 loss.back_to <= first <= loss.ended_at and loss.at <= second < run.claimed_at
                 for loss in history.losses
@@ -358,6 +359,47 @@ def _is_new_during_resharding(history: History, violation: Violation) -> bool:
                 for send in message.sends
                 if not send.is_restore
             )
+    return False
+
+
+@_exemption(
+    "stop missing on a shard that was added again",
+    "operations/resharding.md",
+    "If you remove a shard and add it again before a lost stop or paused topic has been restored,"
+    " that shard lacks it.",
+)
+def _is_shard_added_again(history: History, violation: Violation) -> bool:
+    """Two runs of resharding end after the loss, before the relay has had time to restore."""
+    match violation:
+        case Violation("control lost", control=Control(is_set=True) as stop):
+            if stop.subject not in (WHOLE_QUEUE, TOPIC):
+                return False
+            ends = [action.last_call_at for action in history.actions if action.kind == "reshard"]
+            for loss in history.losses:
+                restores = [at for at in stop.restored_at if at > loss.at]
+                restored_at = min([*restores, loss.ended_at + MAX_RESTORE_SECONDS])
+                if sum(stop.began_at < loss.at < end < restored_at for end in ends) > 1:
+                    return True
+    return False
+
+
+@_exemption(
+    "stop unsaved on a shard that was to be removed",
+    "how-to/durable.md",
+    "Changes to stops, pauses and rate limits that the relay hadn't saved yet.",
+)
+def _is_saved_in_part(history: History, violation: Violation) -> bool:
+    """The loss precedes the save, which only counts the shards that a resharding would leave."""
+    match violation:
+        case Violation("control lost", control=Control(is_set=True) as stop):
+            is_resharding = any(
+                action.kind == "reshard" and action.began_at < stop.saved_at < action.returned_at
+                for action in history.actions
+            )
+            is_lost = any(
+                stop.began_at < loss.ended_at and loss.at < stop.saved_at for loss in history.losses
+            )
+            return stop.subject in (WHOLE_QUEUE, TOPIC) and is_resharding and is_lost
     return False
 
 

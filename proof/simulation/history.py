@@ -65,8 +65,8 @@ class Message:
     """When its row was first seen to be gone. Only recorded if the task could be repeated."""
     runs: list[Run] = field(default_factory=list)
     sends: list[Send] = field(default_factory=list)
-    moved_at: list[float] = field(default_factory=list)
-    """The times at which resharding has passed it to another shard."""
+    moved_at: dict[int, float] = field(default_factory=dict)
+    """When resharding has taken it from a shard, by the id of its batch."""
 
     @property
     def is_once(self) -> bool:

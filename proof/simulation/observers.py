@@ -22,16 +22,17 @@ def record_sends(
     """Record the rows that a call has passed to Redis. `read_at` has the ids that it carries."""
     if script not in SENDING_SCRIPTS:
         return
-    for message in _find_payloads(world, arguments):
+    for message in _find_payloads(world, " ".join(arguments)):
         send = Send(read_at[message.id], world.scheduler.now, is_restore=script == "restore")
         message.sends.append(send)
 
 
-def record_moves(world: World, script: str, arguments: Sequence[str]) -> None:
-    """Record the messages that resharding has passed to their new shard."""
-    if script == "unpack":
-        for message in _find_payloads(world, arguments):
-            message.moved_at.append(world.scheduler.now)
+def record_moves(world: World, reply: Any) -> None:
+    """Record the messages in a reply of `pack`, which repeats a batch until it's acknowledged."""
+    if isinstance(reply, list):
+        *_, batch_id, _target, rows = reply
+        for message in _find_payloads(world, repr(rows)):
+            message.moved_at.setdefault(int(batch_id), world.scheduler.now)
 
 
 def record_fetch(world: World, process: Process, arguments: Sequence[str], reply: Any) -> None:
@@ -108,7 +109,6 @@ def watch_controls(world: World, script: str, shard: Shard, primary: Primary) ->
             control.restored_at.append(world.scheduler.now)
 
 
-def _find_payloads(world: World, arguments: Sequence[str]) -> list[Message]:
+def _find_payloads(world: World, text: str) -> list[Message]:
     """Return the messages that a call carries, leaving out those that it only names by id."""
-    text = " ".join(arguments)
     return [message for message in world.find_messages(text) if f'"{message.name}"' in text]

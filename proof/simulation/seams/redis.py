@@ -80,9 +80,10 @@ def _execute(_node: Node, command: tuple[Any, ...], _confirmation: object = None
             actor.on_redis_call()
         if isinstance(reply, list) and reply[:1] == [b"ok"]:
             observers.record_sends(world, script, arguments, read_at)
-            observers.record_moves(world, script, arguments)
         if script == "fetch":
             observers.record_fetch(world, actor.process, arguments, reply)
+        elif script == "pack":
+            observers.record_moves(world, reply)
         elif script == "supersede":
             observers.record_merges(world, reply)
         is_empty_poll = script == "fetch" and not messages and reply == [[], [], -1]

@@ -79,7 +79,7 @@ def _interrupted_action(lost_at=15, until=NEVER, later_at=12):
     {"later": [Loss(19.9)]},
 )
 def _second_copy(back_to=2, moved_at=(3, 5), kind="skip", acted_at=10, later=()):
-    moved = message("m0", 1, 20, moved_at=list(moved_at))
+    moved = message("m0", 1, 20, moved_at=dict(enumerate(moved_at)))
     return history(moved, action(kind, acted_at), Loss(4, back_to), *later)
 
 
@@ -121,6 +121,32 @@ def _cancelled_repeat(lost_at=8, deleted_at=10.5, task="plain"):
 def _delayed_in_snapshot(back_to=3, sent_at=7):
     restored = message("m0", 1, 8, sends=[Send(5, sent_at, is_restore=True)])
     return history(restored, message("m1", 2, 6, due_at=6), Loss(4, back_to))
+
+
+@case(
+    "stop missing on a shard that was added again",
+    {"lost_at": 6.1},
+    {"restored_at": [7.9]},
+    {"restored_at": [], "added_at": 18.1},
+    {"subject": "a"},
+)
+def _shard_added_again(lost_at=4, restored_at=(9,), added_at=7, subject="*"):
+    stop = pause(1, is_final=True, restored_at=list(restored_at))
+    stop.subject = subject
+    return history(stop, Loss(lost_at), action("reshard", 5), action("reshard", added_at))
+
+
+@case(
+    "stop unsaved on a shard that was to be removed",
+    {"lost_at": 0.9},
+    {"lost_at": 2.1},
+    {"until": 1.9},
+    {"subject": "a"},
+)
+def _saved_in_part(lost_at=1.5, until=NEVER, subject="*"):
+    stop = pause(1, is_final=True)
+    stop.subject = subject
+    return history(stop, Loss(lost_at), action("reshard", 1.2, until=until))
 
 
 @case("purged while running", {"purged_at": 1.9}, {"purged_at": 7.1}, {"task": "once"})
