@@ -5,6 +5,9 @@
 -- a time in µs that increases within its group. The sender then moves the row from the outbox table to the kept rows
 -- or, to save that write, leaves it pending for the relay.
 -- Message indexes, such as `message.number`, start at 0.
+--
+-- A position that replaces an unusable one is stored with a leading zero, which parse_kept ignores. Such a position
+-- doesn't show the order in which the shard has stored the messages.
 
 --@define verify_tails
 -- Return the state of a durable send. `tails` is a list of these items, separated by spaces:
@@ -16,6 +19,7 @@
 --   outdated   the broken groups for which the sender must start again, and send the predecessors too
 --   last       by group, the position of its tail or last predecessor
 --   positions  by id, the stored positions
+--   replaced   by id, whether that position has replaced another
 --   known      the indexes of the messages whose ids are kept, and which must not be stored again
 --   may_leave  whether the rows may stay pending
 --@include read
@@ -38,7 +42,7 @@ local function may_leave_rows(shard, database, messages)
   return has_relay or read("HLEN", shard.prefix .. ":kept:" .. database) < MAX_IDS_WITHOUT_RELAY
 end
 
--- Fill in `send.positions` and `send.known` for the messages that an earlier call has stored.
+-- Fill in `send.positions`, `send.replaced` and `send.known` for the messages that an earlier call has stored.
 local function read_positions(shard, database, send, messages)
   local ids = {}
   for index, message in ipairs(messages) do ids[index] = message.id end
@@ -51,6 +55,7 @@ local function read_positions(shard, database, send, messages)
       local is_withdrawn = position == UNKNOWN_POSITION
         and redis.pcall("HGET", shard.prefix .. ":task:" .. message.id, "cancel") == "removed"
       if not is_withdrawn then send.positions[message.id] = position end
+      send.replaced[message.id] = string.find(value, "^0%d") ~= nil
       send.known[#send.known + 1] = message.number
     end
   end
@@ -78,7 +83,7 @@ local function verify_predecessor(shard, database, send, message, id)
 end
 
 local function verify_tails(shard, database, messages, tails)
-  local send = { broken = {}, outdated = {}, last = {}, positions = {}, known = {}, may_leave = false }
+  local send = { broken = {}, outdated = {}, last = {}, positions = {}, replaced = {}, known = {}, may_leave = false }
   read("HLEN", shard.prefix .. ":meta") -- Check the key's type.
   -- A group is broken unless the shard has its tail at the same position, and isn't still restoring the group.
   for number, id, position in string.gmatch(tails, "(%d+):(%x+):(%d+)") do
@@ -111,6 +116,7 @@ local function assign_positions(shard, database, send, messages, new_messages)
   local taken = {} -- By group, the set of these positions.
   local unplaced = {} -- The messages that need a position, in order.
   local has_unplaced = {} -- The set of their groups.
+  local last_replaced = {} -- By group, the last position so far that an earlier call has replaced.
   -- Find the stored messages whose positions are unusable.
   for _, message in ipairs(messages) do
     local group = message.group
@@ -121,7 +127,10 @@ local function assign_positions(shard, database, send, messages, new_messages)
       local is_too_low = position <= (send.last[group] or 0)
       -- Senders that ignore each other's rows get equal positions if the clock has gone back.
       local is_taken = taken[group][position]
-      if is_too_low or is_taken then has_unplaced[group] = true end
+      -- The call that replaced an earlier message's position may have ended before this message.
+      local is_overtaking = position < (last_replaced[group] or 0)
+      if send.replaced[message.id] then last_replaced[group] = position end
+      if is_too_low or is_taken or is_overtaking then has_unplaced[group] = true end
       -- A new position is the highest, so the group's following messages need new ones too, to stay behind it.
       if has_unplaced[group] then unplaced[#unplaced + 1] = message end
       taken[group][position] = true
@@ -138,9 +147,12 @@ local function assign_positions(shard, database, send, messages, new_messages)
     local position = math.max(highest[group] or 0, send.last[group] or 0) + 1
     if position < shard.now_us then position = shard.now_us end
     highest[group] = position
+    local value = format_kept(message.id, position, group)
+    local is_replacement = send.positions[message.id] ~= nil
+    if is_replacement then value = "0" .. value end
     send.positions[message.id] = position
     fields[#fields + 1] = message.id
-    fields[#fields + 1] = format_kept(message.id, position, group)
+    fields[#fields + 1] = value
     -- During resharding, the id must move with its group. "+inf" moves it after the group's messages.
     if shard.move then mark_for_migration(shard, group, "kept " .. message.id, "+inf") end
   end
