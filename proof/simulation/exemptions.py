@@ -221,6 +221,25 @@ def _was_purged_while_running(history: History, violation: Violation) -> bool:
 
 
 @_exemption(
+    "lease lost after a request to stop",
+    "concepts/guarantees.md",
+    "isn't interrupted, so it may still be running when the message is redelivered",
+)
+def _has_lost_its_lease(history: History, violation: Violation) -> bool:
+    """A cancellation and a loss fall between the two claims, so the next message is delivered."""
+    match violation:
+        case Violation("overtaken", run=Run() as later):
+            return any(
+                run.claimed_at < loss.ended_at and loss.at < later.claimed_at
+                for message, run, action in _list_returns(history, violation)
+                if action.kind == "cancel" and run.claimed_at < action.last_call_at
+                if not message.is_once
+                for loss in history.losses
+            )
+    return False
+
+
+@_exemption(
     "waiting row left by a purge",
     "how-to/durable.md",
     "It leaves the rows that have a delay, expiry or dedup key",

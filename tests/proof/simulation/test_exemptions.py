@@ -155,6 +155,19 @@ def _purged_while_running(purged_at=4, task="plain"):
     return history(running, message("m1", 6, 7, task=task), action("purge", purged_at))
 
 
+@case(
+    "lease lost after a request to stop",
+    {"lost_at": 2.9},
+    {"lost_at": 7.1},
+    {"asked_at": 7.1},
+    {"task": "once"},
+)
+def _lost_lease(asked_at=4, lost_at=6, task="plain"):
+    running = message("m0", 1, Run(3, 3, 9), task=task, leased_at=3)
+    request = action("cancel", asked_at, until=NEVER, is_refused=True)
+    return history(running, message("m1", 6, 7, task=task), request, Loss(lost_at))
+
+
 @case("waiting row left by a purge", {"sent_at": 3.9}, {"task": "once"}, {"is_restore": True})
 def _left_by_purge(sent_at=6, task="timed", *, is_restore=False):
     waiting = message("m0", 1, 7, task=task, sends=[Send(1, sent_at, is_restore)])
