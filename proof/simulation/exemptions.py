@@ -320,7 +320,7 @@ def _is_removal_before_restore(history: History, violation: Violation) -> bool:
     match violation:
         case Violation("unsaved", control=Control(lacks_token=True, began_at=at)):
             ends = [period.ended_at for period in history.disturbances if period.began_at < at]
-            return any(
+            return not _has_restored_control(history, at) and any(
                 loss.at < at < max([loss.ended_at, *ends]) + MAX_RESTORE_SECONDS
                 for loss in history.losses
             )
@@ -565,6 +565,17 @@ def _list_returns(history: History, violation: Violation) -> list[_Return]:
         case _:
             return []
     return [entry for entry in returns if not _is_final(message, entry.action)]
+
+
+def _has_restored_control(history: History, at: float) -> bool:
+    """Return whether a control was restored before a time, and no loss has undone that since."""
+    restores = [time for control in history.controls for time in control.restored_at if time < at]
+    return any(
+        not any(
+            (loss.back_to or 0) < time < loss.ended_at and loss.at < at for loss in history.losses
+        )
+        for time in restores
+    )
 
 
 def _is_final(message: Message, action: Action) -> bool:

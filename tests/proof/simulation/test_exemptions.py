@@ -284,10 +284,10 @@ def _new_during_resharding(lost_at=11, until=20, *, is_restore=False):
     return history(new, pause(1, restored_at=[12]), resharding, Loss(lost_at))
 
 
-@case("removal without a mirror token", {"at": 25.1}, {"lacks_token": False})
-def _removal_without_token(at=11, *, lacks_token=True):
+@case("removal without a mirror token", {"at": 25.1}, {"lacks_token": False}, {"back_to": 5.1})
+def _removal_without_token(at=11, back_to=4.9, *, lacks_token=True):
     removal = pause(at, is_set=False, saved_at=NEVER, is_final=True, lacks_token=lacks_token)
-    return history(removal, Loss(10, 1))
+    return history(pause(1, restored_at=[5]), removal, Loss(10, back_to))
 
 
 @case("superseded call after a loss", {"lost_at": 0.9}, {"lost_at": 20.1}, {"task": "merge_once"})
