@@ -147,7 +147,7 @@ def _is_sent_after_removal(history: History, violation: Violation) -> bool:
         and action.began_at < loss.ended_at
         and loss.at < send.at < message.get_delivery_time(run)
         for message, run, action in _list_returns(history, violation)
-        if action.kind in ("cancel", "unschedule", "purge") and action.returned_at < NEVER
+        if action.kind in ("cancel", "unschedule", "purge", "drop") and action.returned_at < NEVER
         for send in message.sends
         for loss in history.losses
     )
