@@ -222,8 +222,9 @@ def _was_purged_while_running(history: History, violation: Violation) -> bool:
 
 @_exemption(
     "lease lost after a request to stop",
-    "concepts/guarantees.md",
-    "isn't interrupted, so it may still be running when the message is redelivered",
+    "reference/tasks.md",
+    "A durable queue doesn't restore that task, so the next task of its group may start while it's"
+    " still running.",
 )
 def _has_lost_its_lease(history: History, violation: Violation) -> bool:
     """A cancellation and a loss fall between the two claims, so the next message is delivered."""
