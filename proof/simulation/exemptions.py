@@ -149,6 +149,7 @@ def _is_sent_after_removal(history: History, violation: Violation) -> bool:
         for message, run, action in _list_returns(history, violation)
         if action.kind in ("cancel", "unschedule", "purge", "drop") and action.returned_at < NEVER
         for send in message.sends
+        if not send.is_restore  # A shard rejects a restore that began before the loss.
         for loss in history.losses
     )
 
