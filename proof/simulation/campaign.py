@@ -97,8 +97,8 @@ class Campaign:
             print(f"Digest of {label}: {digest[:16]}")
         print(
             f"{self.runs:,} run{pluralize(self.runs)} in {self.seconds:.0f} s"
-            f" ({self.runs / self.seconds:.1f} per"
-            f" second) simulated {self._virtual_seconds / 3600:.1f} hours."
+            f" ({self.runs / self.seconds:.1f} per second)"
+            f" simulated {self._virtual_seconds / 3600:.1f} hours."
             f" {len(self.failures):,} failed."
         )
 

@@ -459,7 +459,7 @@ def test_action_waits_for_a_failover(action: str) -> None:
     delayed_id = publish("t", 1, group="group", delay=3600)
     queue = get_queue()
     perform, remaining = {
-        "skip": (lambda: queue.skip("group", head_id), []),
+        "skip": (lambda: queue.skip("group", head_id) == "ok", []),
         "purge": (lambda: queue.purge("group"), []),
         "cancel": (lambda: queue.cancel(delayed_id), [0]),
         "reschedule": (lambda: queue.reschedule(delayed_id, delay=60), [0]),
@@ -479,6 +479,7 @@ def test_action_waits_for_a_failover(action: str) -> None:
         assert perform()
 
     assert (errors, payloads()) == ([], remaining)
+    assert dead_payloads() == ([0] if action == "skip" else [])
 
 
 def test_action_changes_nothing_if_its_first_step_is_lost(snapshots: Any) -> None:

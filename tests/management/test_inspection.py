@@ -354,8 +354,8 @@ def test_halted_groups_are_listed_before_other_held_groups(
     assert halted["group"] == "halted"
     assert sorted(view["group"] for view in paused) == [f"paused-{n:03}" for n in range(300)]
     # The server's clock can go back, so the times needn't follow the order of the calls.
-    times = [datetime.datetime.fromisoformat(view["held_since"]) for view in paused]
-    assert times == sorted(times)
+    keys = [(datetime.datetime.fromisoformat(view["held_since"]), view["group"]) for view in paused]
+    assert keys == sorted(keys)
 
 
 def test_listing_all_groups_is_allowed_only_for_the_held_state(
