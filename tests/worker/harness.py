@@ -330,7 +330,11 @@ class WorkerHarness:
         return self.wait_for_ended(id=self.publish("note", group))[0]
 
     def wait_for_processes(self, count: int = 1) -> list[int]:
-        """Wait for `count` worker processes to start, and return their pids."""
+        """Wait for `count` worker processes to send `worker_started`, and return their pids.
+
+        They may still be starting up, so the supervisor can count a kill as a failed start. To
+        rule that out, wait until the process has handled a message.
+        """
         return [trace.pid for trace in self.traces.wait_for("worker_started", count)]
 
     def wait_until(self, condition: Callable[[Snapshot], object], description: str) -> Snapshot:

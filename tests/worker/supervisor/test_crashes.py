@@ -88,6 +88,8 @@ def test_supervisor_releases_leases_of_crashed_process_immediately(
 @pytest.mark.quick
 def test_crashes_do_not_lose_or_reorder_messages(harness: WorkerHarness, kills: int) -> None:
     harness.configure(VISIBILITY_TIMEOUT=60, MAX_CRASHES=1000)
+    # Each kill may come early enough to count as a failed start.
+    harness.config.constants["groupqueue.worker.supervisor.main.MAX_FAILED_STARTS"] = kills
     groups, count = ("g1", "g2", "g3", "g4", "g5"), 20 * kills
     harness.publish_numbered("note", groups, count)
     harness.start_worker("--batch", 7, "--processes", 2, "--concurrency", 2)
@@ -134,7 +136,7 @@ def test_start_is_retried_when_out_of_file_descriptors(
     harness.config.constants["groupqueue.worker.supervisor.main.MAX_FAILED_STARTS"] = 0
     # With a launcher, the worker gets a new interpreter, in which no modules are preloaded.
     worker = harness.start_worker(launcher=["env"])
-    [first] = harness.wait_for_processes()
+    first = harness.wait_for_probe("g").pid  # An earlier kill would count as a failed start.
     limits = resource.prlimit(worker.pid, resource.RLIMIT_NOFILE)
     resource.prlimit(worker.pid, resource.RLIMIT_NOFILE, (3, limits[1]))
 
