@@ -73,6 +73,10 @@ class Layout(NamedTuple):
         """Return whether a process with this SHARDS setting may use the queue."""
         return setting in (self.shards, self.former)
 
+    def is_tied_with(self, other: Layout) -> bool:
+        """Return whether two layouts differ but have one version, so neither replaces the other."""
+        return self != other and self.version == other.version
+
     def shard_of(self, group: str, *, has_left: bool = False) -> int:
         """Return a group's shard.
 

@@ -271,7 +271,7 @@ class Shards:
         """Refresh the shard layout. An unused queue is initialized from the SHARDS setting.
 
         If a shard has rejected a call, its layout is compared with that of shard 0, and the newer
-        one is stored on both.
+        one is stored on both. If neither is newer, a retry can't succeed, so WrongShards is raised.
 
         If shard 0 is unavailable, the rejecting shard's layout is used if it is newer than the one
         this process has. That is safe because shards reject calls routed with the wrong layout.
@@ -289,9 +289,11 @@ class Shards:
             if not is_usable:
                 raise
             layout = reported_layout
+        is_tied = False
         if rejection and rejection.shard != 0 and layout.stored != reported:
             # The rejecting shard is behind shard 0, and would reject the retry too.
-            yield _unconfirmed(calls.sharding.layout(self.prefix(rejection.shard), layout.stored))
+            update = calls.sharding.layout(self.prefix(rejection.shard), layout.stored)
+            is_tied = layout.is_tied_with((yield _unconfirmed(update)))
         if not layout.allows(self.setting):
             raise WrongShards(
                 f"GROUPQUEUE[{self.queue!r}]['SHARDS'] is {self.setting} in this process, but the"
@@ -299,6 +301,14 @@ class Shards:
                 f" the process, or reshard the queue with `{self.command_for(self.setting)}`"
             )
         self.layout = layout
+        if rejection and is_tied:
+            # Keep the rejection's fields, so that an enclosing flow doesn't retry either.
+            rejection.args = (
+                f"shards 0 and {rejection.shard} of queue {self.queue!r} disagree about the number"
+                " of shards, because Redis has lost data during resharding; run"
+                " `manage.py group_queues reshard` again, with the same options",
+            )
+            raise rejection
         return self.layout
 
     def check_not_resharding(self, what: str) -> None:

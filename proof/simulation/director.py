@@ -180,6 +180,8 @@ class Director:
                 self._scheduler.sleep(2)
             else:
                 break
+        else:
+            world.history.leftovers.append("an unfinished resharding")
         world.record_disturbance(since=began_at)
 
     def _watch_controls(self) -> None:
@@ -217,7 +219,7 @@ class Director:
             self._scheduler.sleep(POLL_SECONDS)
             leftovers = self._find_leftovers()
             if not leftovers or self._scheduler.now > deadline:
-                world.history.leftovers = leftovers
+                world.history.leftovers += leftovers
                 return
 
     def _unblock(self) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 import redis
 from django.db import transaction
@@ -62,6 +64,30 @@ def test_mismatched_shards_setting_is_rejected(
             with pytest.raises(WrongShards, match=f"set it to {stored} .*reshard --to {setting}"):
                 publish("t", 1, group=group)
         assert len(default_client.keys("*:q:*")) == 1
+
+
+@pytest.mark.parametrize("action", ["publish", "peek", "pause"])
+def test_call_is_not_retried_while_two_layouts_have_one_version(
+    configure: Configure, default_client: redis.Redis, monkeypatch: pytest.MonkeyPatch, action: str
+) -> None:
+    configure(1)
+    reshard(4, until="mark_migrating")
+    default_client.delete(*default_client.keys("gq:{default:0}:*"))
+    configure(4)
+    queue, perform, scripts = get_queue(), get_transport().perform, []
+    act = {"publish": partial(publish, "t", 1), "peek": queue.peek, "pause": queue.pause}[action]
+    publish("t", 1, group=GROUPS[0])  # This gives shard 0 a first layout again.
+    monkeypatch.setattr(
+        get_transport(), "perform", lambda call: scripts.append(call.script) or perform(call)
+    )
+
+    with pytest.raises(WrongShards, match=r"shards 0 and 1 .* disagree.*reshard"):
+        act(group=GROUPS[1])
+
+    assert scripts.count("layout") == 2
+    reshard(4)
+    act(group=GROUPS[1])
+    assert payloads(GROUPS[0]) == [1]
 
 
 def test_dedup_keys_are_scoped_to_a_group() -> None:

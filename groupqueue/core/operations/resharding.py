@@ -279,10 +279,9 @@ class Resharding:
             current = yield self._with_replication(
                 calls.sharding.layout(self._shards.prefix(shard), layout.stored)
             )
-            is_tied = current != layout and current.version == layout.version
-            if is_tied:
-                # Shard 0 has lost the other layout. Neither can replace the other, so the two
-                # shards would reject each other's callers for good.
+            if layout.is_tied_with(current):
+                # Shard 0 has lost the other layout. Without a newer one, the two shards would
+                # reject each other's callers for good.
                 newer = layout._replace(version=layout.version + 1)
                 return (yield from self._broadcast_layout(newer, shard_count))
         self._shards.layout = self._layout = layout
