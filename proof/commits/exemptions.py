@@ -100,9 +100,17 @@ def was_pruned(history: History, ended_at: Iterable[float], again_at: float) -> 
     GUARANTEES,
     "A group that you let continue without a message gives up that message's place in the order.",
 )
-def has_given_up_place(history: History, message: Publication, overtaken_at: float) -> bool:
-    """The message was dead-lettered before the later one took effect."""
-    return _was_dead(history, message, overtaken_at)
+def has_given_up_place(
+    history: History, message: Publication, overtaken_at: float, later: Publication | None = None
+) -> bool:
+    """It was dead-lettered before that time, and wasn't back when the later one was published."""
+    if not _was_dead(history, message, overtaken_at):
+        return False
+    ran_at = history.handled[message][0].at
+    published_at = later.due_at - later.delay if later else -math.inf
+    returns = _list_returns(history, message, before=ran_at)
+    was_away = any(published_at <= end for _start, end in returns)
+    return was_away or _was_removed_during_call(history, message, ran_at)
 
 
 @_exempts(
@@ -111,8 +119,8 @@ def has_given_up_place(history: History, message: Publication, overtaken_at: flo
     "Redriven messages return to the front of their group, behind any running call.",
 )
 def was_superseded_after_redrive(history: History, message: Publication, later_at: float) -> bool:
-    """A later message of its kind took effect after it had been dead-lettered."""
-    return _was_dead(history, message, later_at)
+    """It was dead-lettered and came back, before a later message of its kind took effect."""
+    return bool(_list_returns(history, message, before=later_at))
 
 
 @_exempts(
@@ -121,8 +129,8 @@ def was_superseded_after_redrive(history: History, message: Publication, later_a
     "If a message is dead-lettered before it's due, a redrive doesn't bring back its delay.",
 )
 def has_lost_delay(history: History, message: Publication, ran_at: float) -> bool:
-    """The message was dead-lettered before it ran."""
-    return _was_dead(history, message, ran_at)
+    """The message was dead-lettered and came back, before it ran."""
+    return bool(_list_returns(history, message, before=ran_at))
 
 
 @_exempts(
@@ -131,12 +139,43 @@ def has_lost_delay(history: History, message: Publication, ran_at: float) -> boo
     "It then ends as `FAILED`, although its writes are committed.",
 )
 def was_removed_before_ack(history: History, message: Publication, failed_at: float) -> bool:
-    """The task was dead-lettered before it was seen as FAILED."""
-    return _was_dead(history, message, failed_at)
+    """It was seen as FAILED between becoming a dead letter and MARGIN_SECONDS after its return."""
+    if not _was_dead(history, message, failed_at):
+        return False
+    if message.defect == "withdrawn":  # Its dead letter is deleted instead.
+        return True
+    returns = _list_returns(history, message, before=math.inf)
+    return any(failed_at <= end + MARGIN_SECONDS for _start, end in returns)
 
 
 def _was_dead(history: History, message: Publication, at: float) -> bool:
     return history.dead_since.get(message.message_id, math.inf) <= at
+
+
+def _was_removed_during_call(history: History, message: Publication, ran_at: float) -> bool:
+    """Return whether a message was dead-lettered after the call with this effect had begun."""
+    return any(
+        call.start <= verdict.at and call.start <= ran_at <= call.latest_end
+        for verdict in history.verdicts
+        if verdict.message_id == message.message_id and not verdict.is_halt
+        for call in history.evidence.get_calls(message.message_id)
+    )
+
+
+def _list_returns(history: History, message: Publication, *, before: float) -> list[Period]:
+    """Return the periods before some time in which a dead letter may have rejoined its group."""
+    if not _was_dead(history, message, before):
+        return []
+    periods = [
+        (start, end)
+        for group, start, end in history.redrives
+        # Without an order, the name of the group in Redis may be a generated one.
+        if group == message.group or message.order == "none"
+    ]
+    for start, end in (*history.losses, *history.rolled_back):  # These can undo a dead letter.
+        periods.append((start, end + MAX_RESTORE_SECONDS))
+    dead_since = history.dead_since[message.message_id]
+    return [period for period in periods if overlaps([period], dead_since, before)]
 
 
 @_exempts("healthy message crashed by a fault", GUARANTEES, _OWN_CRASH)

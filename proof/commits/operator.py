@@ -37,6 +37,8 @@ ROUND_SECONDS = 0.2
 SKIPPED_SECONDS = 10.0
 RESERVED_SECONDS = 10.0
 """How long a message is left for `MessageOperator` to reschedule."""
+LATE_REQUEST_SECONDS = 30.0
+"""How long after a call has raised an error a suspended server may still run its request."""
 ACTIONS = (
     *("pause", "resume", "skip", "release", "retry", "set_tier"),
     *("redrive", "redrive_to_tail", "drop", "stop", "start"),
@@ -92,8 +94,17 @@ class Operator:
                     own = [letter for letter in letters if letter.group == group]
                     entries = [letter.entry for letter in own if not _is_final(letter)]
                     selection = DeadLetterFilter(entries=entries)
-                redrive = partial(self._queue.redrive, selection, to_tail=to_tail)
+                redrive = partial(self._redrive_group, group, selection, to_tail=to_tail)
                 self._perform("redrive_to_tail" if to_tail else "redrive", redrive)
+
+    def _redrive_group(self, group: str, selection: DeadLetterFilter, *, to_tail: bool) -> int:
+        started, late_seconds = time.time(), LATE_REQUEST_SECONDS
+        try:
+            count = self._queue.redrive(selection, to_tail=to_tail)
+            late_seconds = 0.0
+        finally:
+            record("redriven", group=group, start=started, end=time.time() + late_seconds)
+        return count
 
     def _advance(self) -> None:
         """Reschedule the distant messages whose rescheduling has failed or has been undone."""

@@ -106,6 +106,14 @@ class Verdict(NamedTuple):
     is_halt: bool = False
 
 
+class Redrive(NamedTuple):
+    """A period in which an operator may have returned dead letters to a group."""
+
+    group: str
+    start: float
+    end: float
+
+
 class Withdrawal(NamedTuple):
     """A call that purged, skipped or cancelled a message and reported success."""
 
@@ -167,6 +175,7 @@ class History:
         dead_lettered: When each message was first about to be deliberately rejected or skipped.
         halted: Ids of messages that deliberately halted their group.
         verdicts: The dead letters and halts that workers signalled or the operator found.
+        redrives: The attempts to redrive, whether or not they reported success.
         evidence: The handler calls and injected faults.
         failed_tasks: When each `once` task was reported as FAILED although it had committed.
         overruns: The number, pid and time of each message that ran on long after its timeout.
@@ -194,6 +203,7 @@ class History:
         dead_lettered: Mapping[str, float] | None = None,
         halted: Collection[str] = (),
         verdicts: Sequence[Verdict] = (),
+        redrives: Sequence[Redrive] = (),
         evidence: Evidence | None = None,
         failed_tasks: Mapping[str, float] | None = None,
         overruns: Sequence[tuple[int, int, float]] = (),
@@ -217,6 +227,7 @@ class History:
         self.deliberately_dead = dead_lettered or {}
         self.halted = halted
         self.verdicts = verdicts
+        self.redrives = redrives
         self.evidence = evidence or Evidence()
         self.dead_since = dict(self.deliberately_dead)
         """The earliest time at which each dead-lettered message may have left its group."""
@@ -420,8 +431,7 @@ def _find_reordered(history: History) -> Iterator[str]:
                 break
             if not _must_precede(earlier, message):
                 continue
-            if exemptions.has_given_up_place(history, earlier, effect.at):
-                del group[earlier.number]
+            if exemptions.has_given_up_place(history, earlier, effect.at, later=message):
                 continue
             successor = _find_superseding(history, earlier)
             if not (

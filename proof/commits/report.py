@@ -6,6 +6,7 @@ Events named "section.name" are counted. The others are:
     dead_lettered     id: the message is about to be rejected or skipped
     halted            id: the message is about to halt its group
     verdict           the fields of `oracle.Verdict`
+    redriven          the fields of `oracle.Redrive`
     call_started      call, ids, crashes, token, timeout: a handler call began
     call_ended        call: the call with this number in the same process ended
     disruption        the fields of `evidence.Disruption`, with `target` instead of `pid`
@@ -122,6 +123,7 @@ def build_report(faults: Iterable[str], *, is_quick: bool) -> dict[str, Any]:
         dead_lettered=first_times("dead_lettered"),
         halted={event["id"] for event in events("halted")},
         verdicts=[oracle.Verdict(**event) for event in events("verdict")],
+        redrives=[oracle.Redrive(**event) for event in events("redriven")],
         evidence=Evidence(
             _read_calls(records),
             [Disruption(pid=event.pop("target"), **event) for event in events("disruption")],

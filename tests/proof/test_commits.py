@@ -22,6 +22,7 @@ from proof.commits.oracle import (
     Hold,
     Publication,
     RateSighting,
+    Redrive,
     Verdict,
     Withdrawal,
     find_violations,
@@ -56,6 +57,19 @@ def swapped(first, second, **options):
 
 def dead(reason, number=1):
     return Verdict(f"id-{number}", reason, at=60)
+
+
+def redriven(dead_at, back_at=None, group="group"):
+    """Return the options of a history in which the first message is skipped and redriven."""
+    back_at = dead_at if back_at is None else back_at
+    return {"dead_lettered": {"id-1": dead_at}, "redrives": [Redrive(group, back_at, back_at)]}
+
+
+def skipped_beside_call(start, end):
+    """Return a history in which a message is skipped at 60, and takes effect at 100."""
+    evidence = Evidence([Call(("id-1",), pid=7, start=start, end=end)])
+    options = {"dead_lettered": {"id-1": 60}, "verdicts": [dead("skipped")], "evidence": evidence}
+    return swapped({}, {}, **options)
 
 
 def halt(reason):
@@ -201,7 +215,9 @@ VIOLATIONS = {
     "lost dead letter": History(ONE, [], dead_lettered={"id-1": 4}),
     "lost last edit": History(EDITS, effects(2)),
     "lost edit before another topic": History(SEPARATED_EDITS, effects(2, 3)),
-    "lost redriven last edit": History(EDITS, effects(2), dead_lettered={"id-3": 4}),
+    "lost redriven last edit": History(
+        EDITS, effects(2), dead_lettered={"id-3": 4}, redrives=[Redrive("group", 5, 5)]
+    ),
     "reordered stale edit": History(EDITS, effects(3, 2), rolled_back=[(0, 1), (101, 102)]),
     "reordered by a failover": swapped({}, {}, rolled_back=[(99, 101)]),
     "duplicated": History(TWO, effects(1, 2, 1)),
@@ -251,13 +267,13 @@ VIOLATIONS = {
     "uncommitted": History(ONE, effects(1, 2)),
     "partial": History(ONE, [Effect(1, 100, is_complete=False)]),
     "early": History([message(1, **DELAY)], [Effect(1, 5.99)]),
-    "early although skipped": History(
-        [message(1, **DELAY)], [Effect(1, 5)], dead_lettered={"id-1": 4}
-    ),
+    "early although skipped": History([message(1, **DELAY)], [Effect(1, 5)], **redriven(4)),
     "early despite a hold": History([message(1, delay=5, due_at=6)], [Effect(1, 5)]),
     "reordered": swapped({}, {}),
     "reordered without once": swapped(PLAIN, PLAIN),
-    "reordered by a dead letter": swapped({}, {}, dead_lettered={"id-2": 4}),
+    "reordered by a dead letter": swapped(
+        {}, {}, dead_lettered={"id-2": 4}, redrives=[Redrive("group", 5, 5)]
+    ),
     "reordered behind a hold": swapped({"delay": 5, "due_at": 6}, {}),
     "reordered by a scheduled message": swapped({}, ETA),
     "reordered etas": swapped(ETA, ETA | {"due_at": 7}),
@@ -356,12 +372,10 @@ VALID = {
     "repeated without once": History([message(1, **PLAIN), message(2)], effects(1, 2, 1)),
     "repeated beyond the retention": History(ONE, effects(1, 1), unprotected=[(99, 101)]),
     "held message skipped and redriven": History(
-        [message(1, delay=5, due_at=6)], [Effect(1, 5)], dead_lettered={"id-1": 4}
+        [message(1, delay=5, due_at=6)], [Effect(1, 5)], **redriven(4)
     ),
     "superseded": History(EDITS, effects(3)),
-    "superseded after a redrive": History(
-        SEPARATED_EDITS, effects(2, 3), dead_lettered={"id-1": 4}
-    ),
+    "superseded after a redrive": History(SEPARATED_EDITS, effects(2, 3), **redriven(4)),
     "edit restored by a failover": History(EDITS, effects(3, 2), rolled_back=[(99, 101)]),
     "edit sent again by a stalled process": History(
         [*PLAIN_EDITS[:2], message(3, due_at=97)],
@@ -383,13 +397,17 @@ VALID = {
     ),
     "different groups": swapped({}, {"group": "other"}),
     "concurrent group": swapped({"order": "none"}, {"order": "none"}),
-    "redriven": swapped({}, {}, dead_lettered={"id-1": 4}, verdicts=[dead("skipped")]),
+    "redriven": swapped({}, {}, verdicts=[dead("skipped")], **redriven(4, 61)),
     "killed in quarantine": exhausted("poison", [SOLO, NEIGHBOUR._replace(end=49.9)], [KILL]),
     "alone in its process": exhausted("poison", [SOLO, NEIGHBOUR._replace(pid=8)], [KILL]),
     "reused pid": exhausted("poison", [SOLO, NEIGHBOUR._replace(start=1)], [KILL]),
     "settlement lost in quarantine": exhausted("poison", [FINISHED], [OUTAGE]),
     "overtaken after an excused verdict": swapped(
-        {}, {}, verdicts=[dead("poison")], evidence=Evidence([SOLO], [KILL])
+        {},
+        {},
+        verdicts=[dead("poison")],
+        evidence=Evidence([SOLO], [KILL]),
+        redrives=[Redrive("group", 61, 61)],
     ),
     "timed out at the crash limit": exhausted("poison", [HUNG._replace(crashes=2, end=52)]),
     "timed out on a slow machine": exhausted("timeout", [HUNG._replace(end=51.5)]),
@@ -406,7 +424,7 @@ VALID = {
     "published once": History(CHILDREN[:2], effects(1, 2)),
     "leased on two primaries": interleaved(rolled_back=[(49, 53)], is_durable=True),
     "task without a token": History(TWO, [Effect(1, 100, token=8), Effect(2, 100)]),
-    "skipped task": History(ONE, effects(1), failed_tasks={"id-1": 101}, dead_lettered={"id-1": 4}),
+    "skipped task": History(ONE, effects(1), failed_tasks={"id-1": 101}, **redriven(4, 102)),
     "within the rate": limited(100, *(100 + number / 2 for number in range(60))),
     "rate limiter rolled back": limited(*[100] * 8, rolled_back=[(99, 101)]),
     "new messages before the limit was restored": burst_after_loss(89, 90.5, 101),
@@ -429,7 +447,7 @@ VALID = {
     "withdrawal rolled back": withdrawn(60, rolled_back=[(49, 53)]),
     "changed": changed(56, due_at=56, seen_at=[49, 50.5]),
     "claimed before it was postponed": changed(50.5, due_at=56),
-    "postponed, skipped and redriven": changed(52, due_at=56, dead_lettered={"id-1": 4}),
+    "postponed, skipped and redriven": changed(52, due_at=56, **redriven(4)),
     "change rolled back": changed(52, due_at=56, seen_at=[52], rolled_back=[(49, 53)]),
     "eta not yet due": swapped(ETA, {}),
     "hold published before an eta": swapped(ETA, {"delay": 5, "due_at": 7}),
@@ -458,38 +476,58 @@ EXEMPTED = {
     },
     "dead letter overtaken": {
         "inside": [
-            swapped({}, {}, dead_lettered={"id-1": 99}),
-            ran_after_decline(4, 10, dead_lettered={"id-1": 9}),
+            swapped({}, {}, **redriven(99)),
+            swapped({}, {"due_at": 49}, **redriven(4, 50)),
+            swapped({}, {"due_at": 80}, dead_lettered={"id-1": 4}, losses=[(50, 51)]),
+            ran_after_decline(4, 10, **redriven(9)),
+            skipped_beside_call(59, 101),
             VALID["overtaken after an excused verdict"],
         ],
         "outside": [
-            swapped({}, {}, dead_lettered={"id-1": 101}),
-            ran_after_decline(4, 10, dead_lettered={"id-1": 11}),
+            swapped({}, {}, **redriven(101)),
+            swapped({}, {"due_at": 51}, **redriven(4, 50)),
+            swapped({}, {"due_at": 82}, dead_lettered={"id-1": 4}, losses=[(50, 51)]),
+            swapped({}, {}, **redriven(4, 3)),
+            swapped({}, {}, **redriven(4, 101)),
+            swapped({}, {}, **redriven(4, 50, group="other")),
+            ran_after_decline(4, 10, **redriven(11)),
+            ran_after_decline(4, 10, **redriven(9, 11)),
+            skipped_beside_call(61, 101),
+            skipped_beside_call(59, 99),
             swapped(
                 {},
                 {},
                 verdicts=[Verdict("id-1", "poison", at=102)],
                 evidence=Evidence([SOLO._replace(start=101)], [Disruption("kill", 101, 101, 7)]),
+                redrives=[Redrive("group", 99, 103)],
             ),
         ],
     },
     "dead letter superseded after a redrive": {
-        "inside": [History(SEPARATED_EDITS, effects(2, 3), dead_lettered={"id-1": 99})],
-        "outside": [History(SEPARATED_EDITS, effects(2, 3), dead_lettered={"id-1": 101})],
+        "inside": [History(SEPARATED_EDITS, effects(2, 3), **redriven(99))],
+        "outside": [
+            History(SEPARATED_EDITS, effects(2, 3), **redriven(*times))
+            for times in ((101, 101), (99, 101), (99, 98))
+        ],
     },
     "dead letter due at once": {
         "inside": [
-            History(SKIPPED_HOLD, [Effect(1, 5)], dead_lettered={"id-1": 4.9}),
-            changed(52, due_at=56, dead_lettered={"id-1": 52}),
+            History(SKIPPED_HOLD, [Effect(1, 5)], **redriven(4.9)),
+            changed(52, due_at=56, **redriven(52)),
         ],
         "outside": [
-            History(SKIPPED_HOLD, [Effect(1, 5)], dead_lettered={"id-1": 5.1}),
-            changed(52, due_at=56, dead_lettered={"id-1": 54}),
+            History(SKIPPED_HOLD, [Effect(1, 5)], **redriven(5.1)),
+            History(SKIPPED_HOLD, [Effect(1, 5)], **redriven(4.9, 5.1)),
+            changed(52, due_at=56, **redriven(54)),
         ],
     },
     "committed task dead-lettered": {
-        "inside": [History(ONE, effects(1), failed_tasks={"id-1": 9}, dead_lettered={"id-1": 8})],
-        "outside": [History(ONE, effects(1), failed_tasks={"id-1": 7}, dead_lettered={"id-1": 8})],
+        "inside": [
+            History(ONE, effects(1), failed_tasks={"id-1": at}, **redriven(8, 20)) for at in (9, 22)
+        ],
+        "outside": [
+            History(ONE, effects(1), failed_tasks={"id-1": at}, **redriven(8, 20)) for at in (7, 24)
+        ],
     },
     "healthy message crashed by a fault": {
         "inside": [exhausted("poison", [FINISHED], [Disruption("kill", 53, 53, pid=7)])],
@@ -593,6 +631,13 @@ def test_exemption_only_applies_within_its_window(exemption):
         assert (find_violations(history), history.exempted[exemption] > 0) == ({}, True), number
     for number, history in enumerate(histories["outside"]):
         assert (len(find_violations(history)), history.exempted[exemption]) == (1, 0), number
+
+
+def test_dead_letter_is_only_overtaken_until_it_is_back():
+    messages = [message(1), message(2), message(3, due_at=51)]
+    history = History(messages, effects(2, 3, 1), **redriven(4, 50))
+
+    assert find_violations(history) == {"reordered": [f"{messages[2]} overtook {messages[0]}"]}
 
 
 def test_exemptions_are_not_counted_without_a_violation():
