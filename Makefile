@@ -157,10 +157,10 @@ mutants: $(TEST) ## Run mutation tests and list the surviving mutants (COUNT=100
 # An option with a variable's value, but only if the command line has set that variable.
 given = $(if $(filter command line,$(origin $(1))),$(2) $($(1)))
 
-simulate: $(TEST) ## Simulate the durable protocol under faults (SEED=7 COUNT=100 SECONDS=600 SMALL_WORLD=all PLAN=file TRACE=1)
+simulate: $(TEST) ## Simulate the durable protocol under faults (SEED=7 COUNT=100 SECONDS=600 PROFILE=shards SMALL_WORLD=all PLAN=file TRACE=1)
 	@$(RUN) -m proof.simulation $(call given,SEED,--seed) $(call given,COUNT,--count) \
 		$(call given,SECONDS,--seconds) $(call given,SMALL_WORLD,--small) \
-		$(call given,PLAN,--plan) $(if $(filter-out 0,$(TRACE)),--trace)
+		$(call given,PROFILE,--profile) $(call given,PLAN,--plan) $(if $(filter-out 0,$(TRACE)),--trace)
 
 simulate-mutants: $(TEST) ## Check that the simulator finds reverted fixes and random mutants (COUNT=100 SEED=7)
 	@$(RUN) -m proof.simulation.mutants --reverts

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from proof.simulation.history import History, Message
+from proof.simulation.servers import EPOCH
 
 TOLERANCE_MS = 1000
 """Each sender estimates the server's clock for itself."""
@@ -94,6 +95,16 @@ def is_tied(_history: History, first: Message, second: Message) -> bool:
     """The due times are less than a millisecond apart, and the shard has reversed the calls."""
     is_close = bool(first.due_at) and abs(first.due_at - second.due_at) < 0.001
     return is_close and first.id > second.id
+
+
+@_exemption(
+    "delayed message ahead of a new position",
+    "reference/scheduling.md",
+    "After a loss, a delayed task that was due by then can be restored ahead of it.",
+)
+def is_due_before_new_position(_history: History, behind: Message, position_us: int) -> bool:
+    """The message that the shard has behind was due when the other's position was replaced."""
+    return 0 < behind.due_at <= position_us / 1_000_000 - EPOCH
 
 
 @_exemption(

@@ -99,6 +99,9 @@ class Director:
         world = self._world
         match step:
             case steps.Flush():
+                if step.shard >= world.shard_count and not world.shards[step.shard].primary.log:
+                    world.missed.append(f"`{format_step(step)}` names a shard that isn't in use")
+                    self.played[-1] = steps.Wait(0)
                 for number, shard in enumerate(world.shards):
                     if step.shard in (ALL_SHARDS, number):
                         shard.flush()
@@ -113,7 +116,11 @@ class Director:
                 for shard in world.shards:
                     shard.heal(keep_replica=step.survivor == "new")
             case steps.Kill():
-                world.kill(self._workers[step.worker % len(self._workers)].process)
+                index = step.worker % len(self._workers)
+                if index != step.worker:
+                    world.missed.append(f"`{format_step(step)}` names a worker that doesn't exist")
+                    self.played[-1] = steps.Kill(index)
+                world.kill(self._workers[index].process)
             case steps.Crash():
                 if world.database.crash():
                     world.note("the crash has undone commits")

@@ -113,7 +113,7 @@ def compare_restored(
         if old_ids[0] != new_ids[0] and exemptions.may_pass_head(history, copies[old_ids[1]].order):
             new_ids.remove(old_ids.pop(0))
         swapped = set(itertools.combinations(old_ids, 2)) - set(itertools.combinations(new_ids, 2))
-        if any(not _may_swap(history, pair, is_paged=is_paged) for pair in swapped):
+        if any(not _may_swap(history, shard, pair, is_paged=is_paged) for pair in swapped):
             old, new = (", ".join(names[id] for id in order) for order in (old_ids, new_ids))
             yield f"a restore would change the order {old} to {new}"
 
@@ -140,14 +140,18 @@ def _may_differ(history: History, message_id: str, field: str, old: Any, new: An
     return field == "dedup_keys" and not old and exemptions.may_drop_key(history, message)
 
 
-def _may_swap(history: History, ids: Sequence[str], *, is_paged: bool) -> bool:
+def _may_swap(history: History, shard: Contents, ids: Sequence[str], *, is_paged: bool) -> bool:
     """Return whether a restore may reverse two messages, given in the shard's order."""
     first, second = (message for message in history.messages.values() if message.id in ids)
     if exemptions.is_tied(history, first, second):
         return True
+    ahead, behind = (first, second) if first.id == ids[0] else (second, first)
+    if exemptions.is_due_before_new_position(
+        history, behind, shard.replaced_positions.get(ahead.id, 0)
+    ):
+        return True
     if is_paged:
         return exemptions.have_overlapped(history, first, second)
-    ahead, behind = (first, second) if first.id == ids[0] else (second, first)
     return exemptions.follow_commits(history, ahead, behind)
 
 

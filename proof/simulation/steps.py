@@ -11,6 +11,7 @@ therefore keeps its meaning when unrelated code changes.
 from __future__ import annotations
 
 import shlex
+from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
@@ -33,6 +34,7 @@ RATE_PREFIX = "rate:"
 ALL_SHARDS = -1
 MAX_SHARDS = 3
 _POSITIVE_FIELDS = ("workers", "concurrency", "shards", "occurrence", "count")
+_GROUP_ACTIONS = ("purge", "skip", "retry", "pause", "resume")
 _ACTIONS_WITHOUT_SUBJECT = ("redrive", "drop", "reshard", "load", "discard")
 
 
@@ -227,24 +229,19 @@ def format_step(step: Step | Setup) -> str:
 
 def parse_plan(text: str) -> Plan:
     """Return the plan that a text describes, or raise InvalidPlan."""
-    setup = Setup()
-    steps = []
-    names: list[str] = []
+    parsed: list[Step | Setup] = []
     for number, line in enumerate(text.splitlines(), start=1):
         try:
-            words = shlex.split(line, comments=True)
-            step = _parse_step(words) if words else None
-            if isinstance(step, Enqueue):
-                names += step.messages.split(",")
-            if len(set(names)) < len(names):
-                raise ValueError("each message needs a name of its own, such as messages=m1")
+            if words := shlex.split(line, comments=True):
+                step = _parse_step(words)
+                _validate_place(step, parsed)
+                parsed.append(step)
         except ValueError as error:
             raise InvalidPlan(f"line {number}: {error}") from None
-        if isinstance(step, Setup):
-            setup = step
-        elif step is not None:
-            steps.append(step)
-    return Plan(setup, tuple(steps))
+    if not parsed:
+        raise InvalidPlan("the plan is empty")
+    setup = parsed[0] if isinstance(parsed[0], Setup) else Setup()
+    return Plan(setup, tuple(step for step in parsed if not isinstance(step, Setup)))
 
 
 def _parse_step(words: list[str]) -> Step | Setup:
@@ -258,7 +255,11 @@ def _parse_step(words: list[str]) -> Step | Setup:
         if name not in types:
             raise ValueError(f"{kind} has no field {name!r}; its fields are {', '.join(types)}")
         if get_origin(types[name]) is not Literal:
-            values[name] = types[name](value)
+            try:
+                values[name] = types[name](value)
+            except ValueError:
+                expected = "an integer" if types[name] is int else "a number"
+                raise ValueError(f"{name} must be {expected}, got {value!r}") from None
         elif value in get_args(types[name]):
             values[name] = value
         else:
@@ -282,3 +283,15 @@ def _validate(step: Step | Setup) -> None:
         raise ValueError(f"reshard needs a value from 1 to {MAX_SHARDS}, got {step.value}")
     if not step.subject and step.action not in _ACTIONS_WITHOUT_SUBJECT:
         raise ValueError(f"{step.action} needs a subject")
+
+
+def _validate_place(step: Step | Setup, earlier: Sequence[Step | Setup]) -> None:
+    """Check a step against the steps before it."""
+    if isinstance(step, Setup) and earlier:
+        raise ValueError("only the first step can be a setup")
+    requests = [other for other in (*earlier, step) if isinstance(other, Enqueue)]
+    names = [name for request in requests for name in request.messages.split(",")]
+    if len(set(names)) < len(names):
+        raise ValueError("each message needs a name of its own, such as messages=m1")
+    if isinstance(step, Operate) and step.action in _GROUP_ACTIONS and step.subject in names:
+        raise ValueError(f"{step.action} needs a group, but {step.subject} is a message")

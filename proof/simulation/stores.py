@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -89,6 +90,8 @@ class Contents:
     has_changes: bool = False
     checkpoint_tokens: str = ""
     layout: str = ""
+    replaced_positions: Mapping[str, int] = field(default_factory=dict)
+    """Those of `positions` that have replaced unusable ones."""
 
 
 def read_tables(database: Database) -> Tables:
@@ -104,13 +107,16 @@ def read_shard(primary: Primary, prefix: str) -> Contents:
     layout = keys.get("layout", "")
     tokens, _, tokens_layout = _to_dict(keys.get("meta")).get(f"tokens {NAME}", "").partition(" ")
     kept = _to_dict(keys.get(f"kept:{NAME}"))
+    positions = {message_id: int(value.split()[0]) for message_id, value in kept.items()}
+    replaced_ids = [message_id for message_id, value in kept.items() if re.match(r"0\d", value)]
     return Contents(
         messages=[_add_details(keys, message) for message in _list_messages(keys)],
-        positions={message_id: int(value.split()[0]) for message_id, value in kept.items()},
+        positions=positions,
         restoring=list(_to_dict(keys.get(f"restoring:{NAME}"))),
         has_changes=f"changes:{NAME}" in keys,
         checkpoint_tokens=tokens if tokens_layout == layout else "",
         layout=layout,
+        replaced_positions={message_id: positions[message_id] for message_id in replaced_ids},
     )
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from proof.simulation import invariants
 from proof.simulation.history import History, Loss
+from proof.simulation.servers import EPOCH
 from proof.simulation.stores import Contents, KeptRow, Stored, Tables
 from tests.proof.simulation.histories import action, history, message
 
@@ -41,13 +42,14 @@ def compare(
     events: History | None = None,
     *,
     is_paged: bool = False,
+    replaced_positions: dict[str, int] | None = None,
 ) -> list[str]:
     ids = {stored.id for stored in before}
     return list(
         invariants.compare_restored(
             events or build_history(),
             ids,
-            Contents(before),
+            Contents(before, replaced_positions=replaced_positions or {}),
             Contents(after),
             now_ms=5000,
             is_paged=is_paged,
@@ -175,6 +177,22 @@ def test_tie_needs_the_same_millisecond(due_at: float, *, is_inside: bool) -> No
     found = compare([FIRST, SECOND], [SECOND, FIRST], events)
 
     assert_exempt(events, found, "tie of due times", is_inside=is_inside)
+
+
+@pytest.mark.parametrize(
+    ("due_at", "replaced_id", "is_inside"),
+    [(3.9, "id0", True), (4.1, "id0", False), (0, "id0", False), (3.9, "id1", False)],
+)
+def test_only_a_due_message_passes_a_new_position(
+    due_at: float, replaced_id: str, *, is_inside: bool
+) -> None:
+    events = build_history()
+    events.messages["m1"].due_at = due_at
+    positions = {replaced_id: round((EPOCH + 4) * 1_000_000)}
+
+    found = compare([FIRST, SECOND], [SECOND, FIRST], events, replaced_positions=positions)
+
+    assert_exempt(events, found, "delayed message ahead of a new position", is_inside=is_inside)
 
 
 @pytest.mark.parametrize(

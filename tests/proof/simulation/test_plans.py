@@ -27,7 +27,9 @@ def test_plan_survives_its_text_format() -> None:
     [
         ("flsuh", "line 2: unknown step 'flsuh'"),
         ("wait minutes=1", "line 2: wait has no field 'minutes'"),
-        ("wait seconds=soon", "line 2: .*'soon'"),
+        ("wait seconds=soon", "line 2: seconds must be a number, got 'soon'"),
+        ("setup", "line 2: only the first step can be a setup"),
+        ("enqueue\noperate action=purge subject=m0", "line 3: purge needs a group"),
         ("trap effect=melt", "line 2: effect must be one of .*, got 'melt'"),
         ("setup workers=0", "line 2: workers must be from 1 to"),
         ("rollback shard=7", "line 2: shard must be from 0 to 2, got 7"),
@@ -41,6 +43,11 @@ def test_plan_survives_its_text_format() -> None:
 def test_invalid_line_is_named(line: str, error: str) -> None:
     with pytest.raises(InvalidPlan, match=error):
         parse_plan(f"flush  # A comment.\n{line}")
+
+
+def test_empty_plan_is_rejected() -> None:
+    with pytest.raises(InvalidPlan, match="empty"):
+        parse_plan("# Only a comment.\n")
 
 
 def test_seeds_generate_every_step_action_effect_and_task() -> None:

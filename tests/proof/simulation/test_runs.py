@@ -59,6 +59,8 @@ def test_saved_plan_fails_if_it_misses_a_point(tmp_path: Path) -> None:
         "failover": "enqueue\nwait\nrollback site=publish_with count=9",
         "subject": "operate action=cancel subject=m0\nwait",
         "release": "stall\nrelease",
+        "shard": "flush shard=1",
+        "worker": "kill worker=1",
         "reached": "trap role=sender site=publish_with message=m0\nenqueue\nreach\nflush",
     }
     for name, text in plans.items():
@@ -70,7 +72,7 @@ def test_saved_plan_fails_if_it_misses_a_point(tmp_path: Path) -> None:
 
     assert result.returncode == 1, result.stdout + result.stderr
     failed = re.findall(r"(?m)^FAILED (\w+): outdated plan", result.stdout)
-    assert failed == ["trap", "failover", "subject", "release"]
+    assert failed == ["trap", "failover", "subject", "release", "shard", "worker"]
 
 
 @pytest.mark.timeout(1500)  # Shrinking takes many runs, each of which waits in vain for a task.
