@@ -34,7 +34,7 @@ class UnknownQueue(ConfigurationError):
 
 
 class WrongShards(ConfigurationError):
-    """The SHARDS setting doesn't match the queue's shard count; nothing was changed."""
+    """The SHARDS setting doesn't match the queue, or its shards conflict; nothing was changed."""
 
     shard = 0
     """The number of the shard that rejected the call."""

@@ -60,7 +60,8 @@ class Batch(NamedTuple):
 class Shards:
     """A process's view of a queue's shards.
 
-    The flows that it builds raise WrongShards if the SHARDS setting is out of date.
+    The flows that it builds raise WrongShards if the SHARDS setting is out of date, or if the
+    shards have conflicting layouts.
     """
 
     def __init__(self, queue: str, setting: int = 1, *, prefix: str = DEFAULT_PREFIX) -> None:
@@ -304,8 +305,8 @@ class Shards:
         if rejection and is_tied:
             # Keep the rejection's fields, so that an enclosing flow doesn't retry either.
             rejection.args = (
-                f"shards 0 and {rejection.shard} of queue {self.queue!r} disagree about the number"
-                " of shards, because Redis has lost data during resharding; run"
+                f"shards 0 and {rejection.shard} of queue {self.queue!r} have conflicting"
+                " layouts, because Redis has lost data during resharding; run"
                 " `manage.py group_queues reshard` again, with the same options",
             )
             raise rejection

@@ -153,12 +153,14 @@ def _was_dead(history: History, message: Publication, at: float) -> bool:
 
 
 def _was_removed_during_call(history: History, message: Publication, ran_at: float) -> bool:
-    """Return whether a message was dead-lettered after the call with this effect had begun."""
+    """Return whether a message was dead-lettered between the claim and the effect of a call."""
     return any(
-        call.start <= verdict.at and call.start <= ran_at <= call.latest_end
+        # A verdict is only recorded after the group has continued.
+        call.token / 1_000_000 <= verdict.at <= ran_at + MAX_CALL_SECONDS
         for verdict in history.verdicts
         if verdict.message_id == message.message_id and not verdict.is_halt
         for call in history.evidence.get_calls(message.message_id)
+        if call.start <= ran_at <= call.latest_end
     )
 
 

@@ -100,7 +100,8 @@ def is_tied(_history: History, first: Message, second: Message) -> bool:
 @_exemption(
     "delayed message ahead of a new position",
     "reference/scheduling.md",
-    "After a loss, a delayed task that was due by then can be restored ahead of it.",
+    "After a loss, a delayed task that was due at the time of that save can be restored ahead of"
+    " it.",
 )
 def is_due_before_new_position(_history: History, behind: Message, position_us: int) -> bool:
     """The message that the shard has behind was due when the other's position was replaced."""

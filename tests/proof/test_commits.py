@@ -65,9 +65,9 @@ def redriven(dead_at, back_at=None, group="group"):
     return {"dead_lettered": {"id-1": dead_at}, "redrives": [Redrive(group, back_at, back_at)]}
 
 
-def skipped_beside_call(start, end):
+def skipped_beside_call(claimed_at, end):
     """Return a history in which a message is skipped at 60, and takes effect at 100."""
-    evidence = Evidence([Call(("id-1",), pid=7, start=start, end=end)])
+    evidence = Evidence([Call(("id-1",), pid=7, start=90, end=end, token=claimed_at * 1_000_000)])
     options = {"dead_lettered": {"id-1": 60}, "verdicts": [dead("skipped")], "evidence": evidence}
     return swapped({}, {}, **options)
 

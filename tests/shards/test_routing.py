@@ -81,7 +81,7 @@ def test_call_is_not_retried_while_two_layouts_have_one_version(
         get_transport(), "perform", lambda call: scripts.append(call.script) or perform(call)
     )
 
-    with pytest.raises(WrongShards, match=r"shards 0 and 1 .* disagree.*reshard"):
+    with pytest.raises(WrongShards, match=r"shards 0 and 1 .* conflicting.*reshard"):
         act(group=GROUPS[1])
 
     assert scripts.count("layout") == 2
