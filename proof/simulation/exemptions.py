@@ -17,6 +17,7 @@ from proof.simulation.violations import MAX_RESTORE_SECONDS, Violation, list_rem
 RECENT_SECONDS = 3.0
 """Twice RELAY_INTERVAL, and the duration of a poll."""
 MAX_STALL_SECONDS = 60.0
+_MESSAGE_ACTIONS = ("cancel", "unschedule", "reschedule", "purge", "skip", "drop")
 
 Condition = Callable[[History, Violation], bool]
 
@@ -136,9 +137,9 @@ def _is_second_copy(history: History, violation: Violation) -> bool:
 
 @_exemption(
     "removed message from a stalled process",
-    "reference/tasks.md",
-    "A process that is sending the task may stall after reading its outbox row. If the task is then"
-    " cancelled and Redis loses its data, that process can still send the task when it continues.",
+    "how-to/durable.md",
+    "A process may stall after reading a message's outbox row. If you then remove, skip or change"
+    " the message, and Redis loses its data, that process can still send the message as it was.",
 )
 def _is_sent_after_removal(history: History, violation: Violation) -> bool:
     """The order is: the row is read, the action, the loss, the send, the claim."""
@@ -147,7 +148,7 @@ def _is_sent_after_removal(history: History, violation: Violation) -> bool:
         and action.began_at < loss.ended_at
         and loss.at < send.at < message.get_delivery_time(run)
         for message, run, action in _list_returns(history, violation)
-        if action.kind in ("cancel", "unschedule", "purge", "drop") and action.returned_at < NEVER
+        if action.kind in _MESSAGE_ACTIONS and action.returned_at < NEVER
         for send in message.sends
         if not send.is_restore  # A shard rejects a restore that began before the loss.
         for loss in history.losses
