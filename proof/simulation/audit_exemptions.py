@@ -98,6 +98,22 @@ def is_tied(_history: History, first: Message, second: Message) -> bool:
 
 
 @_exemption(
+    "rescheduled in the same millisecond",
+    "internals/durability.md",
+    "A message that is rescheduled to run at once can be restored ahead of those that were stored"
+    " in the same millisecond.",
+)
+def is_rescheduled_beside(history: History, behind: Message, position_us: int) -> bool:
+    """The message behind was being made due within a millisecond of the other's position."""
+    stored_at = position_us / 1_000_000 - EPOCH
+    return any(
+        max(action.began_at, action.due_at) < stored_at + 0.001 and stored_at < action.last_call_at
+        for action in history.actions
+        if action.kind == "reschedule" and behind.name in action.targets
+    )
+
+
+@_exemption(
     "delayed message ahead of a new position",
     "reference/scheduling.md",
     "After a loss, a delayed task that was due at the time of that save can be restored ahead of"

@@ -150,6 +150,8 @@ def _may_swap(history: History, shard: Contents, ids: Sequence[str], *, is_paged
         history, behind, shard.replaced_positions.get(ahead.id, 0)
     ):
         return True
+    if exemptions.is_rescheduled_beside(history, behind, shard.positions.get(ahead.id, 0)):
+        return True
     if is_paged:
         return exemptions.have_overlapped(history, first, second)
     return exemptions.follow_commits(history, ahead, behind)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from proof.simulation import invariants
-from proof.simulation.history import History, Loss
+from proof.simulation.history import Action, History, Loss
 from proof.simulation.servers import EPOCH
 from proof.simulation.stores import Contents, KeptRow, Stored, Tables
 from tests.proof.simulation.histories import action, history, message
@@ -42,14 +42,14 @@ def compare(
     events: History | None = None,
     *,
     is_paged: bool = False,
-    replaced_positions: dict[str, int] | None = None,
+    **contents: Any,
 ) -> list[str]:
     ids = {stored.id for stored in before}
     return list(
         invariants.compare_restored(
             events or build_history(),
             ids,
-            Contents(before, replaced_positions=replaced_positions or {}),
+            Contents(before, **contents),
             Contents(after),
             now_ms=5000,
             is_paged=is_paged,
@@ -177,6 +177,22 @@ def test_tie_needs_the_same_millisecond(due_at: float, *, is_inside: bool) -> No
     found = compare([FIRST, SECOND], [SECOND, FIRST], events)
 
     assert_exempt(events, found, "tie of due times", is_inside=is_inside)
+
+
+@pytest.mark.parametrize(
+    ("began_at", "due_at", "is_inside"),
+    [(4.0005, 0, True), (4.0015, 0, False), (3.9995, 0, False), (4.0005, 4.0015, False)],
+)
+def test_rescheduled_message_only_passes_within_a_millisecond(
+    began_at: float, due_at: float, *, is_inside: bool
+) -> None:
+    change = Action("reschedule", began_at, ["m1"], last_call_at=began_at + 0.0001, due_at=due_at)
+    events = build_history(change)
+    positions = {"id0": round((EPOCH + 4) * 1_000_000)}
+
+    found = compare([FIRST, SECOND], [SECOND, FIRST], events, positions=positions)
+
+    assert_exempt(events, found, "rescheduled in the same millisecond", is_inside=is_inside)
 
 
 @pytest.mark.parametrize(
