@@ -13,8 +13,9 @@ from collections.abc import Sequence
 from django.db import Error, connection, transaction
 
 from proof.commits.faults import FaultFunction
+from proof.commits.history import Defect
 from proof.commits.message_kinds import Kind, enqueue
-from proof.commits.oracle import DEFECTIVE, Defect
+from proof.commits.oracle import DEFECTIVE
 from proof.commits.state import PUBLISHING_PAUSED
 
 FAMILY = DEFECTIVE

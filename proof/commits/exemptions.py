@@ -9,13 +9,11 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Concatenate, ParamSpec
+from typing import Concatenate, ParamSpec
 
 from proof.commits.evidence import MARGIN_SECONDS, MAX_CALL_SECONDS, Call
+from proof.commits.history import Effect, History, Hold, Publication, Verdict
 from proof.exemptions import Exemption
-
-if TYPE_CHECKING:
-    from proof.commits.oracle import Effect, History, Hold, Publication, Verdict
 
 P = ParamSpec("P")
 Period = tuple[float, float]

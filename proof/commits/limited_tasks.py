@@ -4,13 +4,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from proof.commits.evidence import Call
 from proof.commits.exemptions import SLOT_LOST, may_have_lost_slot
-
-if TYPE_CHECKING:
-    from proof.commits.oracle import History
+from proof.commits.history import History
 
 FAMILY = "concurrency"
 """In this family, a publication's `group` is the task's `concurrency_key`."""

@@ -19,9 +19,10 @@ from django.utils.module_loading import import_string
 
 from groupqueue import apublish, publish
 from proof.commits import limited_tasks
+from proof.commits.history import Defect, Order
 from proof.commits.limited_tasks import EQUAL
 from proof.commits.models import Publication
-from proof.commits.oracle import DISTANT_SECONDS, EDITED, WITHDRAWN, Defect, Order
+from proof.commits.oracle import DISTANT_SECONDS, EDITED, WITHDRAWN
 
 WIDTH = 3
 EQUAL_KEY_SECONDS = 2

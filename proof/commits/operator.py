@@ -12,6 +12,7 @@ import django
 
 from groupqueue import DeadLetter, DeadLetterFilter, GroupView, get_queue
 from groupqueue.exceptions import GroupQueueError
+from proof.commits.history import Defect
 from proof.commits.middleware import SLOW_EXITS
 from proof.commits.oracle import (
     DEFECTIVE,
@@ -20,7 +21,6 @@ from proof.commits.oracle import (
     EXPECTED_REASONS,
     PAUSED,
     WITHDRAWN,
-    Defect,
 )
 from proof.commits.state import (
     DRAINING,

@@ -10,14 +10,18 @@ import bisect
 import itertools
 import math
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
-from typing import Final, Literal, NamedTuple
+from typing import Final
 
 from proof.commits import exemptions, limited_tasks
-from proof.commits.evidence import Evidence
 from proof.commits.exemptions import MAX_AFTERMATH_SECONDS, overlaps
-from proof.exemptions import Exemption
+from proof.commits.history import (
+    Defect,
+    History,
+    Publication,
+    Verdict,
+)
 
 # Redis and the outbox both round to milliseconds.
 ROUNDING_SECONDS = 0.003
@@ -50,7 +54,6 @@ OPERATED_FAMILIES = (WITHDRAWN, EDITED, PAUSED, "rescheduled", "contested")
 DISTANT_SECONDS = 86_400
 """The delay of the messages that only run because an operator reschedules them."""
 
-Defect = Literal["", "reject", "crash", "hang", "hold_gil", "hang_once", "withdrawn", "declined"]
 EXPECTED_REASONS: dict[Defect, tuple[str, ...]] = {
     "reject": (DEFECTIVE,),
     "crash": ("poison",),
@@ -59,204 +62,6 @@ EXPECTED_REASONS: dict[Defect, tuple[str, ...]] = {
     "hold_gil": ("timeout", "poison"),
 }
 """The reasons for which a message with a permanent defect may be dead-lettered."""
-
-Order = Literal["fifo", "eta", "delay", "none"]
-"""How a message is ordered in its group: by publish order, timestamp or delay, or not at all."""
-
-
-class Publication(NamedTuple):
-    """A message whose publishing transaction was committed."""
-
-    number: int
-    """A sequence number that reflects the publish order within a group."""
-    kind: str
-    group: str
-    message_id: str
-    transaction: int
-    once: bool
-    order: Order
-    delay: float
-    due_at: float
-    """The time just before the publish call, plus the delay."""
-    coalesces: bool = False
-    """Whether this message can be superseded by a directly following one of the same kind."""
-    defect: Defect = ""
-    parent: int = 0
-    """The number of the message whose `once` handler published this one, if any."""
-
-    def __str__(self) -> str:
-        return f"{self.kind} {self.number} ({self.message_id}) of {self.group}"
-
-
-class Effect(NamedTuple):
-    """A row that a handler wrote and committed."""
-
-    number: int
-    at: float
-    token: int = 0
-    is_complete: bool = True
-
-
-class Verdict(NamedTuple):
-    """A message was dead-lettered, or halted its group."""
-
-    message_id: str
-    reason: str
-    at: float
-    is_halt: bool = False
-
-
-class Redrive(NamedTuple):
-    """A period in which an operator may have returned dead letters to a group."""
-
-    group: str
-    start: float
-    end: float
-
-
-class Withdrawal(NamedTuple):
-    """A call that purged, skipped or cancelled a message and reported success."""
-
-    message_id: str
-    start: float
-    end: float
-    is_task: bool = False
-    """Whether the call was `tasks.cancel()`."""
-
-
-class Change(NamedTuple):
-    """A call that edited or rescheduled a message and reported success."""
-
-    message_id: str
-    start: float
-    end: float
-    due_at: float = 0.0
-    """The time to which the message was postponed, if it was."""
-
-
-class Hold(NamedTuple):
-    """A period in which a pause or a stop had been copied to the database, and wasn't lifted."""
-
-    control: Literal["pause", "stop"]
-    message_ids: Sequence[str]
-    """The affected messages that had been kept at the start."""
-    requested_at: float
-    start: float
-    end: float
-    seen_at: float = math.inf
-    """When Redis was first seen to have the control, from the start on."""
-
-
-class Cancel(NamedTuple):
-    """A call to `cancel()` for a message whose publish had returned."""
-
-    message_id: str
-    outcome: str
-    """Either "True", "False" or an exception."""
-    at: float
-    """When the call returned."""
-    due_at: float
-
-
-class RateSighting(NamedTuple):
-    """Redis had the rate limits of these groups at some time in a period."""
-
-    groups: Collection[str]
-    start: float
-    end: float
-
-
-class History:
-    """The data collected from a completed run, used as input for the checks.
-
-    Args:
-        publications: The committed messages.
-        effects: The rows written by handlers, in insertion order.
-        dead_lettered: When each message was first about to be deliberately rejected or skipped.
-        halted: Ids of messages that deliberately halted their group.
-        verdicts: The dead letters and halts that workers signalled or the operator found.
-        redrives: The attempts to redrive, whether or not they reported success.
-        evidence: The handler calls and injected faults.
-        failed_tasks: When each `once` task was reported as FAILED although it had committed.
-        overruns: The number, pid and time of each message that ran on long after its timeout.
-        unprotected: Periods in which calls ended whose inbox records may have been pruned before a
-            failover brought their messages back. That takes a stall during the failover.
-        rolled_back: All periods whose writes were rolled back by a failover or a snapshot.
-        losses: The periods in which Redis lost data, other than by an ordinary failover.
-        rate_sightings: The observations of rate limits, in chronological order.
-        kept_at: When each rate-limited message was first known to be kept.
-        holds: The pauses and stops that must survive a loss.
-        cancels: The calls of the processes that cancel concurrently.
-        restores: The description and time of each restore.
-        calm_until: When the first fault began.
-        withdrawals: The successful calls that withdrew a message.
-        changes: The successful calls that edited or rescheduled a message.
-        unchanged: The id and time of each sighting of a message's original payload or due time.
-        is_durable: Whether the queue has the DURABLE setting.
-    """
-
-    def __init__(
-        self,
-        publications: Iterable[Publication],
-        effects: Sequence[Effect],
-        *,
-        dead_lettered: Mapping[str, float] | None = None,
-        halted: Collection[str] = (),
-        verdicts: Sequence[Verdict] = (),
-        redrives: Sequence[Redrive] = (),
-        evidence: Evidence | None = None,
-        failed_tasks: Mapping[str, float] | None = None,
-        overruns: Sequence[tuple[int, int, float]] = (),
-        unprotected: Sequence[tuple[float, float]] = (),
-        rolled_back: Sequence[tuple[float, float]] = (),
-        losses: Sequence[tuple[float, float]] = (),
-        rate_sightings: Sequence[RateSighting] = (),
-        kept_at: Mapping[str, float] | None = None,
-        holds: Sequence[Hold] = (),
-        cancels: Sequence[Cancel] = (),
-        restores: Sequence[tuple[str, float]] = (),
-        calm_until: float = 0.0,
-        withdrawals: Sequence[Withdrawal] = (),
-        changes: Sequence[Change] = (),
-        unchanged: Sequence[tuple[str, float]] = (),
-        is_durable: bool = False,
-    ) -> None:
-        self.publications = {message.number: message for message in sorted(publications)}
-        self.effects = effects
-        self.by_id = {message.message_id: message for message in self.publications.values()}
-        self.deliberately_dead = dead_lettered or {}
-        self.halted = halted
-        self.verdicts = verdicts
-        self.redrives = redrives
-        self.evidence = evidence or Evidence()
-        self.dead_since = dict(self.deliberately_dead)
-        """The earliest time at which each dead-lettered message may have left its group."""
-        for message_id, reason, at, is_halt in verdicts:
-            if not is_halt:  # A verdict is only recorded after the group has continued.
-                since = self.evidence.find_last_start(message_id, reason, at)
-                self.dead_since[message_id] = min(since, self.dead_since.get(message_id, since))
-        self.failed_tasks = failed_tasks or {}
-        self.overruns = overruns
-        self.unprotected = unprotected
-        self.rolled_back = rolled_back
-        self.losses = losses
-        self.rate_sightings = rate_sightings
-        self.kept_at = kept_at or {}
-        self.holds = holds
-        self.cancels = cancels
-        self.restores = restores
-        self.calm_until = calm_until
-        self.withdrawals = withdrawals
-        self.changes = changes
-        self.unchanged = unchanged
-        self.is_durable = is_durable
-        self.exempted = Counter[Exemption]()
-        """How many violations each exemption has excused in the last `find_violations`."""
-        self.handled: dict[Publication, list[Effect]] = {}
-        """The rows written for each message, ordered by when the message was first handled."""
-        for effect in effects:
-            if message := self.publications.get(effect.number):
-                self.handled.setdefault(message, []).append(effect)
 
 
 def find_violations(history: History) -> dict[str, list[str]]:
@@ -606,19 +411,21 @@ def _find_rate_gaps(
 
     The third value is a cutoff: messages that were kept before it must still obey the limit.
     """
-    sightings = [sighting for sighting in history.rate_sightings if group in sighting.groups]
+    observations = [
+        observation for observation in history.rate_observations if group in observation.groups
+    ]
 
-    def find_sighting(after: float) -> float:
-        seen_at = next((seen.end for seen in sightings if seen.start > after), math.inf)
+    def find_observation(after: float) -> float:
+        seen_at = next((seen.end for seen in observations if seen.start > after), math.inf)
         return min(seen_at, after + MAX_AFTERMATH_SECONDS)
 
     gap_end = -math.inf
     for start, end in sorted({*history.losses, *history.rolled_back}):
         if (start, end) in history.rolled_back:
             if start <= gap_end:  # The older state may have kept messages but no limit.
-                yield start, (gap_end := find_sighting(end)), -math.inf
+                yield start, (gap_end := find_observation(end)), -math.inf
         elif not overlaps(history.rolled_back, start, end):
-            gap_end = find_sighting(end)
+            gap_end = find_observation(end)
             # The limit is restored before any kept message.
             restored = (at for at, kept_at in claims if kept_at < start and at > end)
             yield start, min([gap_end, *restored]), start

@@ -5,8 +5,8 @@ Events named "section.name" are counted. The others are:
     violation         check, text: a process detected a violation
     dead_lettered     id: the message is about to be rejected or skipped
     halted            id: the message is about to halt its group
-    verdict           the fields of `oracle.Verdict`
-    redriven          the fields of `oracle.Redrive`
+    verdict           the fields of `history.Verdict`
+    redriven          the fields of `history.Redrive`
     call_started      call, ids, crashes, token, timeout: a handler call began
     call_ended        call: the call with this number in the same process ended
     disruption        the fields of `evidence.Disruption`, with `target` instead of `pid`
@@ -14,13 +14,13 @@ Events named "section.name" are counted. The others are:
     task_failed       id: a committed `once` task was reported as FAILED
     rolled_back       start, end: a failover or snapshot lost the writes made during this period
     loss              start, end: Redis lost data during this period
-    rates_seen        the fields of `oracle.RateSighting`
+    rates_seen        the fields of `history.RateObservation`
     kept              ids, at: these rate-limited messages had been kept
-    held              the fields of `oracle.Hold`
-    cancel            the fields of `oracle.Cancel`
+    held              the fields of `history.Hold`
+    cancel            the fields of `history.Cancel`
     restored          text, at: messages were restored
-    withdrawn         the fields of `oracle.Withdrawal`
-    changed           the fields of `oracle.Change`
+    withdrawn         the fields of `history.Withdrawal`
+    changed           the fields of `history.Change`
     unchanged         message_id, at: the message still had its original payload or due time
     fault_started     name, at: a fault began
 """
@@ -37,6 +37,7 @@ from typing import Any
 from django.apps import apps
 from django.db.models import Count, Exists, OuterRef
 
+from proof.commits import history as records
 from proof.commits import oracle
 from proof.commits.cancels import MODES as CANCEL_MODES
 from proof.commits.evidence import Call, Disruption, Evidence
@@ -113,17 +114,17 @@ def build_report(faults: Iterable[str], *, is_quick: bool) -> dict[str, Any]:
         named = [record for record in reversed(records) if record.event == name]
         return {record.fields["id"]: record.wall_ns / 1e9 for record in named}
 
-    publications = list(Publication.objects.values_list(*oracle.Publication._fields))
-    effects = list(Effect.objects.order_by("pk").values_list(*oracle.Effect._fields))
+    publications = list(Publication.objects.values_list(*records.Publication._fields))
+    effects = list(Effect.objects.order_by("pk").values_list(*records.Effect._fields))
     tables = {"publications": publications, "effects": effects}
     (Path(CONFIG.folder) / "tables.json").write_text(json.dumps(tables))
-    history = oracle.History(
-        map(oracle.Publication._make, publications),
-        list(map(oracle.Effect._make, effects)),
+    history = records.History(
+        map(records.Publication._make, publications),
+        list(map(records.Effect._make, effects)),
         dead_lettered=first_times("dead_lettered"),
         halted={event["id"] for event in events("halted")},
-        verdicts=[oracle.Verdict(**event) for event in events("verdict")],
-        redrives=[oracle.Redrive(**event) for event in events("redriven")],
+        verdicts=[records.Verdict(**event) for event in events("verdict")],
+        redrives=[records.Redrive(**event) for event in events("redriven")],
         evidence=Evidence(
             _read_calls(records),
             [Disruption(pid=event.pop("target"), **event) for event in events("disruption")],
@@ -136,14 +137,14 @@ def build_report(faults: Iterable[str], *, is_quick: bool) -> dict[str, Any]:
         ],
         rolled_back=[(event["start"], event["end"]) for event in events("rolled_back")],
         losses=[(event["start"], event["end"]) for event in events("loss")],
-        rate_sightings=[oracle.RateSighting(**event) for event in events("rates_seen")],
+        rate_observations=[records.RateObservation(**event) for event in events("rates_seen")],
         kept_at={key: event["at"] for event in reversed(events("kept")) for key in event["ids"]},
-        holds=[oracle.Hold(**event) for event in events("held")],
-        cancels=[oracle.Cancel(**event) for event in events("cancel")],
+        holds=[records.Hold(**event) for event in events("held")],
+        cancels=[records.Cancel(**event) for event in events("cancel")],
         restores=[(event["text"], event["at"]) for event in events("restored")],
         calm_until=_get_first_fault_time(records),
-        withdrawals=[oracle.Withdrawal(**event) for event in events("withdrawn")],
-        changes=[oracle.Change(**event) for event in events("changed")],
+        withdrawals=[records.Withdrawal(**event) for event in events("withdrawn")],
+        changes=[records.Change(**event) for event in events("changed")],
         unchanged=[(event["message_id"], event["at"]) for event in events("unchanged")],
         is_durable=CONFIG.is_durable,
         unprotected=[
@@ -202,7 +203,7 @@ def _read_calls(records: Iterable[LogEvent]) -> list[Call]:
     return calls
 
 
-def _count_reasons(history: oracle.History) -> dict[str, int]:
+def _count_reasons(history: records.History) -> dict[str, int]:
     """Count dead-lettered messages by "defect: reason", which shows how many were excused."""
     defects = {message_id: message.defect for message_id, message in history.by_id.items()}
     letters = {verdict[:2] for verdict in history.verdicts if not verdict.is_halt}

@@ -13,20 +13,19 @@ from benchmarks.workloads.servers import connect, running_database
 from groupqueue.core.retries import RetryPolicy
 from proof.commits.evidence import CRASH_LIMIT, Call, Disruption, Evidence
 from proof.commits.exemptions import EXEMPTIONS
-from proof.commits.oracle import (
-    CHECKS,
+from proof.commits.history import (
     Cancel,
     Change,
     Effect,
     History,
     Hold,
     Publication,
-    RateSighting,
+    RateObservation,
     Redrive,
     Verdict,
     Withdrawal,
-    find_violations,
 )
+from proof.commits.oracle import CHECKS, find_violations
 from proof.commits.verdict import summarize
 from proof.soak.processes import REPOSITORY
 from support.databases import find_program
@@ -143,7 +142,7 @@ def burst_after_loss(*seen_at, kept=(), seen_group="limited-0", **options):
         95,
         *[100] * 8,
         **{"losses": [(90, 91)], **options},
-        rate_sightings=[RateSighting([seen_group], at, at + 0.1) for at in seen_at],
+        rate_observations=[RateObservation([seen_group], at, at + 0.1) for at in seen_at],
         kept_at={f"id-{number}": at for number, at in dict(kept).items()},
     )
 
