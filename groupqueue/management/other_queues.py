@@ -89,9 +89,9 @@ def _get_lines(queue: str, options: Options, *, has_failed: bool) -> Iterator[st
     if verb in _SUMMARIES:
         yield from _summarize(queue, _SUMMARIES[verb])
     elif group:
-        for sighting in find_group_elsewhere(queue, group):
-            yield sighting.text
-            yield f"  {format_command_line(sighting.queue, _GROUP_READERS[verb], group)}"
+        for other in find_group_elsewhere(queue, group):
+            yield other.text
+            yield f"  {format_command_line(other.queue, _GROUP_READERS[verb], group)}"
     elif verb in _READERS and (has_failed or options["queue"] is None):
         reader = _READERS[verb]
         argument = options.get(_ARGUMENTS.get(reader, "")) or ""

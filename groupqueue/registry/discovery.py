@@ -37,25 +37,36 @@ class ImportFailure:
     """A module that may declare handlers, but could not be imported."""
 
     module: str
-    error: str
+    exception: BaseException
     files: frozenset[str]
     """The source files in the error's traceback."""
     level: int
     """ERROR if it uses groupqueue, DEBUG if it is for an uninstalled task queue, else WARNING."""
+
+    @property
+    def error(self) -> str:
+        """The exception's class and message."""
+        return format_error(self.exception)
 
 
 _failures: dict[tuple[Any, ...], Sequence[ImportFailure]] = {}
 """The result for each URLconf and list of apps, which tests can override."""
 
 
-def import_modules(load: Callable[[str], None]) -> Sequence[ImportFailure]:
-    """Import the modules once with `load`, if `may_import()`, and return the failures."""
+def import_modules(load: Callable[[str], None], *, quiet: bool = False) -> Sequence[ImportFailure]:
+    """Import the modules once with `load`, if `may_import()`, and return the failures.
+
+    The call that imports them also logs the failures, unless it's `quiet`.
+    """
     if not may_import():
         return ()
     if (key := _get_key()) not in _failures:
         # The URLconf comes first, as in a web process, in case of circular imports.
         names = filter(None, (_get_urlconf(), *_find_task_modules()))
         _failures[key] = [failure for name in names if (failure := _import(name, load))]
+        if not quiet:
+            for failure in _failures[key]:
+                _log_failure(failure)
     return _failures[key]
 
 
@@ -117,15 +128,18 @@ def _import(name: str, load: Callable[[str], None]) -> ImportFailure | None:
             level = logging.ERROR
         elif isinstance(error, ImportError) and name != _get_urlconf():
             level = logging.DEBUG
-        log.log(
-            level,
-            "Could not import %s; any tasks and handlers that it declares will not run",
-            name,
-            exc_info=True,
-            extra={"action": "discovery_failed"},
-        )
-        return ImportFailure(name, format_error(error), files, level)
+        return ImportFailure(name, error, files, level)
     return None
+
+
+def _log_failure(failure: ImportFailure) -> None:
+    log.log(
+        failure.level,
+        "Could not import %s; any tasks and handlers that it declares will not run",
+        failure.module,
+        exc_info=failure.exception,
+        extra={"action": "discovery_failed"},
+    )
 
 
 def _find_files(name: str) -> list[Path]:

@@ -30,7 +30,7 @@ class QueueSummary(NamedTuple):
     unavailable_shards: Sequence[int]
 
 
-class Sighting(NamedTuple):
+class GroupElsewhere(NamedTuple):
     """Another queue that has a group of the same name, or that couldn't be read."""
 
     queue: str
@@ -70,7 +70,7 @@ def summarize_queue(queue: Queue) -> QueueSummary:
     )
 
 
-def find_group_elsewhere(queue: str, group: str) -> list[Sighting]:
+def find_group_elsewhere(queue: str, group: str) -> list[GroupElsewhere]:
     """Return the other queues that have a record of a group, and those that couldn't be read."""
     results = read_queues(get_other_queues(queue), lambda other: _read_state(other, group))
     texts = {
@@ -80,16 +80,16 @@ def find_group_elsewhere(queue: str, group: str) -> list[Sighting]:
         "finished": _("In queue %(queue)s, this group has finished messages."),
         "unhandled": _("In queue %(queue)s, this group has no handler."),
     }
-    sightings = []
+    others = []
     for name, result in results.items():
         state = "unread" if isinstance(result, GroupQueueError) else result
         if state in texts:
-            sightings.append(Sighting(name, texts[state] % {"queue": name}))
+            others.append(GroupElsewhere(name, texts[state] % {"queue": name}))
         elif state:
             label, _description = GROUP_STATES[state]
             text = _("In queue %(queue)s, this group is %(state)s.")
-            sightings.append(Sighting(name, text % {"queue": name, "state": label}))
-    return sightings
+            others.append(GroupElsewhere(name, text % {"queue": name, "state": label}))
+    return others
 
 
 def _read_state(queue: Queue, group: str) -> str:

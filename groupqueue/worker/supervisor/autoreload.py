@@ -30,7 +30,7 @@ from groupqueue.core.exception_chains import get_message, get_source_files
 from groupqueue.core.text_formatting import format_traceback
 from groupqueue.core.tracebacks import trim_import_traceback
 from groupqueue.core.transient_errors import is_outage
-from groupqueue.registry import discover
+from groupqueue.registry import discover, discovery, import_or_unregister
 from groupqueue.worker.supervisor.original_command_line import (
     EntryPoint,
     find_entry_point,
@@ -49,22 +49,8 @@ def discover_quietly() -> list[BaseException]:
 
     Nothing is logged, because each worker process logs the modules that it can't import.
     """
-    errors = []
-
-    def intercept(record: logging.LogRecord) -> bool:
-        if getattr(record, "action", "") != "discovery_failed":
-            return True
-        if record.levelno >= logging.ERROR and record.exc_info and record.exc_info[1] is not None:
-            errors.append(record.exc_info[1])
-        return False
-
-    logger = logging.getLogger("groupqueue")
-    logger.addFilter(intercept)
-    try:
-        discover()
-    finally:
-        logger.removeFilter(intercept)
-    return errors
+    failures = discovery.import_modules(import_or_unregister, quiet=True)
+    return [failure.exception for failure in failures if failure.level == logging.ERROR]
 
 
 def watch(on_change: Callable[[], None]) -> None:
