@@ -184,7 +184,7 @@ def _cancel(queue: Queue, target: _Target) -> CancelStatus:
     if request.keeps_merged and request.may_be_merged and row and row.outbox_key is not None:
         is_absent = try_to_send(queue.name, message_id) is not None
     flow = partial(cancellation.cancel, request=request)
-    reply, _cursor = queue.run(queue.shards.run_for_group(request.group, flow))
+    reply = queue.run(queue.shards.run_for_group(request.group, flow))
     status = CancelStatus(reply)
     if status is CancelStatus.MERGED and is_absent:
         raise ServerUnavailable(
@@ -214,7 +214,7 @@ def _ask_to_stop(queue: Queue, request: Cancellation) -> CancelStatus | None:
     # As an operator's action, the same call also deletes the task's row.
     save = partial(cancellation.cancel, request=request._replace(asks_only=True))
     try:
-        reply, _cursor = queue.run(queue.shards.run_for_group(request.group, save))
+        reply = queue.run(queue.shards.run_for_group(request.group, save))
     except ServerUnavailable:  # The task may still hold the lock. The relay deletes the row later.
         return CancelStatus.ASKED
     has_lost_request = CancelStatus(reply) in (CancelStatus.GONE, CancelStatus.MERGED)

@@ -5,7 +5,8 @@ messages would be restored from their kept rows as if nothing had happened. It t
 
 1. Prepare: verify that the databases accept writes. Restore the affected messages if Redis has
    already lost them, because the script would miss them.
-2. Run the script, which appends its changes to the shard's journal.
+2. Run the script, which appends its changes to the shard's journal. A cancellation may run it many
+   times, to search a long group or to remove a batch of messages.
 3. Record: apply the journal to the rows.
 
 The calls share a `Marker`, so the last call fails if Redis has lost any of the earlier ones.
@@ -66,10 +67,10 @@ def perform_and_record(queue: str, call: ScriptCall[T], perform: Perform) -> T:
         action = _CutoffPurge(queue, call, perform, details.purged_groups)
     elif details.purged_groups:
         action = _FullPurge(queue, call, perform, details.purged_groups)
-    elif details.cancelled_id:
-        action = _Cancellation(queue, call, perform, details.cancelled_id)
+    elif details.cancelled_ids:
+        action = _Cancellation(queue, call, perform, details.cancelled_ids)
     elif details.rescheduled_id:
-        action = _Rescheduling(queue, call, perform, details.rescheduled_id)
+        action = _Rescheduling(queue, call, perform, [details.rescheduled_id])
     else:
         action = _Action(queue, call, perform)
     return cast(T, action.run())
@@ -92,12 +93,21 @@ class _Action:
         """Prepare, run and record the action, and return the script's result."""
         self._prepare()
         result = self._perform_marked(self._call)
-        for rows in self._tables:
-            if connections[rows.using].in_atomic_block:
-                self._defer_recording(rows, result)
-            else:
-                self._record(rows, result)
+        try:
+            self._perform_further_calls()
+        except (GroupQueueError, KeyboardInterrupt):
+            # The earlier calls have taken effect. The caller may go on, and won't repeat them.
+            self._marker.reuse_step()
+            self._record_everywhere(result)
+            raise
+        self._record_everywhere(result)
         return result
+
+    def _perform_further_calls(self) -> None:
+        details = self._call.action
+        if details and details.get_next_call:
+            while call := details.get_next_call():
+                self._perform_marked(call)
 
     # Preparing ------------------------------------------------------------------------------
 
@@ -151,6 +161,13 @@ class _Action:
 
     # Recording ------------------------------------------------------------------------------
 
+    def _record_everywhere(self, result: Any) -> None:
+        for rows in self._tables:
+            if connections[rows.using].in_atomic_block:
+                self._defer_recording(rows, result)
+            else:
+                self._record(rows, result)
+
     def _record(self, rows: KeptRows, result: Any) -> None:
         with _translate_recording_errors(rows):
             self._complete_journal(rows, result)
@@ -169,15 +186,15 @@ class _Action:
             self._run_flow(self._verify_nothing_lost())
         journal_copy = get_journal_copy(rows, self._prefix)
         journal_copy.add(changes)
-        is_repeatable = self._is_repeatable(result, changes)
+        repeatable_ids = self._find_repeatable(result, changes)
 
         def record() -> None:
-            self._record_after_commit(rows, journal_copy, is_repeatable=is_repeatable)
+            self._record_after_commit(rows, journal_copy, repeatable_ids)
 
         transaction.on_commit(record, rows.using, robust=True)
 
     def _record_after_commit(
-        self, rows: KeptRows, journal_copy: JournalCopy, *, is_repeatable: bool
+        self, rows: KeptRows, journal_copy: JournalCopy, repeatable_ids: Sequence[str]
     ) -> None:
         """Apply the journal and, if Redis may have lost it during the transaction, the copy."""
         # The caller's transport may have been closed since the script ran.
@@ -191,8 +208,8 @@ class _Action:
             with contextlib.suppress(GroupQueueError):
                 self._run_flow(journal.apply_journal(rows, self._prefix))
             unrecorded_ids = journal_copy.apply()
-            if is_repeatable:
-                self._repeat_in_redis(rows)
+            for message_id in repeatable_ids:
+                self._repeat_in_redis(rows, message_id)
             if self._may_have_changed(unrecorded_ids):
                 raise ServerUnavailable("a changed message's row is in the outbox")
 
@@ -235,11 +252,11 @@ class _Action:
         """Return whether the action may have changed any of these messages."""
         return bool(message_ids)  # The journal doesn't say who made a change.
 
-    def _is_repeatable(self, result: Any, changes: Sequence[Change]) -> bool:
-        """Return whether `_repeat_in_redis` applies, given the script's result and the journal."""
-        return False
+    def _find_repeatable(self, result: Any, changes: Sequence[Change]) -> list[str]:
+        """Return the ids for `_repeat_in_redis`, given the script's result and the journal."""
+        return []
 
-    def _repeat_in_redis(self, rows: KeptRows) -> None:
+    def _repeat_in_redis(self, rows: KeptRows, message_id: str) -> None:
         """Redo the action if a restore has undone it, unless its row has a newer change."""
 
     # Helpers --------------------------------------------------------------------------------
@@ -267,48 +284,44 @@ class _Action:
 
 
 class _MessageAction(_Action):
-    """An action on one message whose id is known."""
+    """An action on messages whose ids are known."""
 
     def __init__(
-        self, queue: str, call: ScriptCall[Any], perform: Perform, message_id: str
+        self, queue: str, call: ScriptCall[Any], perform: Perform, message_ids: Sequence[str]
     ) -> None:
         super().__init__(queue, call, perform)
-        self._message_id = message_id
+        self._ids = message_ids
 
-    def _find_group(self, rows: KeptRows) -> str | None:
-        """Return the message's group, if the message is kept and belongs on this shard.
+    def _find_groups(self, rows: KeptRows) -> dict[str, str]:
+        """Return the groups of the messages that are kept and belong on this shard, by id.
 
-        The caller may not know the message's shard, and then tries the action on each in turn.
+        The caller may not know a message's shard, and then tries the action on each in turn.
         """
         layout = self._shards.layout
-        group = rows.find_groups([self._message_id]).get(self._message_id)
-        if group is None or layout.is_changing:  # During resharding, a group has no fixed shard.
-            return None
-        is_on_this_shard = layout.shard_of(group) == self._shards.number(self._prefix)
-        return group if is_on_this_shard else None
+        groups = rows.find_groups(self._ids)
+        if layout.is_changing:  # During resharding, a group has no fixed shard.
+            return {}
+        shard = self._shards.number(self._prefix)
+        return {key: group for key, group in groups.items() if layout.shard_of(group) == shard}
 
     def _may_have_changed(self, message_ids: set[str]) -> bool:
-        return self._message_id in message_ids
+        return not message_ids.isdisjoint(self._ids)
 
-    def _has_change(self, changes: Sequence[Change], kind: bytes) -> bool:
-        return any(
-            change.message_id == self._message_id and change.kind == kind for change in changes
-        )
+    def _find_changed(self, changes: Sequence[Change], kind: bytes) -> list[str]:
+        changed_ids = {change.message_id for change in changes if change.kind == kind}
+        return [message_id for message_id in self._ids if message_id in changed_ids]
 
 
 class _Rescheduling(_MessageAction):
     """Changes when one message is due."""
 
     def _find_lost_groups(self, rows: KeptRows) -> set[str]:
-        group = self._find_group(rows)
-        if group is None:
-            return set()
-        return self._find_groups_with_lost_tails(rows, [group])
+        return self._find_groups_with_lost_tails(rows, self._find_groups(rows).values())
 
-    def _is_repeatable(self, result: Any, changes: Sequence[Change]) -> bool:
-        return result is True and self._has_change(changes, journal.RESCHEDULED)
+    def _find_repeatable(self, result: Any, changes: Sequence[Change]) -> list[str]:
+        return self._find_changed(changes, journal.RESCHEDULED) if result is True else []
 
-    def _repeat_in_redis(self, rows: KeptRows) -> None:
+    def _repeat_in_redis(self, rows: KeptRows, message_id: str) -> None:
         """Give the message its row's due time, which is that of the newest action.
 
         Each call reads the due time in Redis, and then applies the journal. The row therefore
@@ -316,17 +329,19 @@ class _Rescheduling(_MessageAction):
         """
         seen_ms = None
         for _ in range(MAX_TRIES):
-            due_ms = rows.find_due_ms(self._message_id)
+            due_ms = rows.find_due_ms(message_id)
             if due_ms is None:
                 return
-            seen_ms = self._correct_due_time(due_ms, replaces_ms=seen_ms)
+            seen_ms = self._correct_due_time(message_id, due_ms, replaces_ms=seen_ms)
             if seen_ms is None or seen_ms == due_ms:
                 return
         raise ServerUnavailable("the message's due time keeps changing")
 
-    def _correct_due_time(self, due_ms: int, replaces_ms: int | None) -> int | None:
+    def _correct_due_time(
+        self, message_id: str, due_ms: int, replaces_ms: int | None
+    ) -> int | None:
         def correct(prefix: str) -> ScriptCall[int | None]:
-            return calls.scheduling.correct_due_time(prefix, self._message_id, due_ms, replaces_ms)
+            return calls.scheduling.correct_due_time(prefix, message_id, due_ms, replaces_ms)
 
         def perform(call: ScriptCall[Any]) -> Any:
             # The new call is an action of its own. The flow's other calls read the shard layout.
@@ -335,38 +350,37 @@ class _Rescheduling(_MessageAction):
             return self._perform(call)
 
         flow = self._shards.run_for_message(
-            self._message_id, correct, is_found=lambda seen_ms: seen_ms is not None
+            message_id, correct, is_found=lambda seen_ms: seen_ms is not None
         )
         return perform_flow(flow, perform)
 
 
 class _Cancellation(_MessageAction):
-    """Cancels one message."""
+    """Cancels one message, or a batch of them."""
 
     def _find_lost_groups(self, rows: KeptRows) -> set[str]:
-        """Check only the message itself. It can be cancelled even if its group has lost others."""
-        if self._find_group(rows) is None:
+        """Check only the messages themselves. Their groups may have lost others."""
+        ids = self._find_groups(rows).keys()
+        if not ids:
             return set()
-        ids = [self._message_id]
         lookup = calls.durable.scan_kept(self._prefix, self._marker, rows.database, ids=ids)
         found = self._perform_routed(lookup)
         Marker.verify(found.status)
-        if found.messages:  # The shard has the message.
-            return set()
-        return set(rows.confirm_lost(ids).values())
+        missing_ids = ids - {message_id for _group, message_id in found.messages}
+        return set(rows.confirm_lost(missing_ids).values())
 
-    def _is_repeatable(self, result: Any, changes: Sequence[Change]) -> bool:
-        return self._has_change(changes, journal.FINISHED)
+    def _find_repeatable(self, result: Any, changes: Sequence[Change]) -> list[str]:
+        return self._find_changed(changes, journal.FINISHED)
 
-    def _repeat_in_redis(self, rows: KeptRows) -> None:
+    def _repeat_in_redis(self, rows: KeptRows, message_id: str) -> None:
         """Cancel the message again, since it may have been restored before its row was deleted."""
-        if rows.find_groups([self._message_id]):  # A newer change has kept the row from deletion.
+        if rows.find_groups([message_id]):  # A newer change has kept the row from deletion.
             return
         # Stop a restore that has read the row, but hasn't sent it yet.
-        self._perform(calls.durable.forget_lost(self._prefix, rows.database, [self._message_id]))
-        cancel = partial(calls.scheduling.cancel, message_id=self._message_id)
+        self._perform(calls.durable.forget_lost(self._prefix, rows.database, [message_id]))
+        cancel = partial(calls.scheduling.cancel, message_id=message_id)
         flow = self._shards.run_for_message(
-            self._message_id, cancel, is_found=lambda status: status == "ok"
+            message_id, cancel, is_found=lambda status: status == "ok"
         )
         self._run_flow(flow)
 

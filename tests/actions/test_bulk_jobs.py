@@ -97,7 +97,10 @@ def test_drop_job_keeps_redriven_messages_that_failed_again(helper: QueueHelper)
     )
 
 
-def test_job_finishes_even_if_its_worker_stops_after_every_step(helper: QueueHelper) -> None:
+def test_job_finishes_even_if_its_worker_stops_after_every_batch(
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(calls.dead_letters, "MAX_REDRIVEN_PER_CALL", 1)
     for group in "ab":
         helper.dead_letter(group)
     job_id = helper.queue.submit(REDRIVE)

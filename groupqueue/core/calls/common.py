@@ -23,10 +23,15 @@ class OperatorAction:
     purged_groups: Sequence[str] = ()
     has_cutoff: bool = False
     """Whether the purge spares the messages that the operator hasn't seen."""
-    cancelled_id: str = ""
+    cancelled_ids: Sequence[str] = ()
     rescheduled_id: str = ""
     is_immediate: bool = False
     """Whether to record it without waiting for the caller's transaction, if that is possible."""
+    get_next_call: Callable[[], ScriptCall[Any] | None] | None = None
+    """Returns the flow's next call, if any, so that a durable queue can record them together.
+
+    The flow doesn't receive the results of those calls, so their decoders must store them.
+    """
 
 
 @dataclass(frozen=True, slots=True)

@@ -55,6 +55,10 @@ class Marker:
         self._step += 1
         return self._id, self._step
 
+    def reuse_step(self) -> None:
+        """Give the next call the step of a failed one, which the shard may or may not have."""
+        self._step -= 1
+
     def attach(self, call: ScriptCall[_T]) -> ScriptCall[_T]:
         """Make a routed call the next of the sequence. After a loss, it raises OutOfSequence."""
         marker, step = self.advance()

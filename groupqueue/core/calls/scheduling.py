@@ -139,7 +139,7 @@ def cancel(prefix: str, message_id: str, *, operation: str = "") -> ScriptCall[s
     """Cancel a scheduled message. The result is a status code, "ok" on success."""
     validate_string("message_id", message_id)
     arguments = (encode_name(message_id), operation or new_id())
-    action = OperatorAction(cancelled_id=message_id)
+    action = OperatorAction(cancelled_ids=[message_id])
     return ScriptCall("cancel", prefix, arguments, decode_status, repeatable=True, action=action)
 
 

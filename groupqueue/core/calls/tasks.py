@@ -133,7 +133,7 @@ def cancel_message(
         arguments,
         lambda reply: [part.decode() for part in reply],
         repeatable=True,
-        action=OperatorAction(cancelled_id=request.id, is_immediate=True),
+        action=OperatorAction(cancelled_ids=[request.id], is_immediate=True),
     )
 
 

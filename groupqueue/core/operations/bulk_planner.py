@@ -1,7 +1,8 @@
 """Divide a bulk resume, retry, cancel, redrive or drop into steps.
 
 `foreground_bulk_runner` runs the steps in the calling process, and `bulk_runner` runs them in a
-worker.
+worker. A job has a step for each group or message, so that each can fail alone, but it first tries
+consecutive steps together, as a *batch*.
 """
 
 from __future__ import annotations
@@ -22,14 +23,21 @@ from groupqueue.core.inspection.snapshot import (
     GroupView,
     read_groups,
 )
-from groupqueue.core.operations import cancellation
 from groupqueue.core.operations.bulk_jobs import BulkJob
+from groupqueue.core.operations.cancellation import Canceller
 from groupqueue.core.shard_router import ShardOperation
 from groupqueue.exceptions import InvalidArgument
 
 # Stored in Redis and compared to recognize an interrupted redrive, so it must not change.
 PAUSE_REASON = "its dead letters are being put back"
 _MISSING_ENTRY = "0-0"
+
+
+class PartlyRedriven(InvalidArgument):
+    """One of a step's groups was refused, after others had been redriven."""
+
+    count = 0
+    """The number of dead letters that were redriven."""
 
 
 class Step(NamedTuple):
@@ -50,6 +58,8 @@ class Step(NamedTuple):
     """The ids of the messages that the step deletes."""
     redriven: Sequence[DeadLetterRef] = ()
     """The dead letters that the step redrives."""
+    is_mergeable: bool = False
+    """Whether the step is a redrive that can share its calls with others."""
 
     @property
     def message_ids(self) -> list[str]:
@@ -80,20 +90,14 @@ def plan_retries(prefix: str, topic: str, failed_ms: int) -> Flow[list[Step]]:
     return steps
 
 
-def plan_cancellations(messages: Iterable[tuple[Cancellation, bytes]]) -> list[Step]:
-    """Return a step for each result of `find_messages`. A leased message is left alone."""
-    cursors: dict[bytes, str] = {}  # So that each group is searched only once.
+def plan_cancellation(canceller: Canceller, request: Cancellation) -> Step:
+    """Return a step that cancels a message, unless it is leased."""
 
-    def run(request: Cancellation, name: bytes, prefix: str) -> Flow[int]:
-        status, cursor = yield from cancellation.cancel(prefix, request, cursors.get(name, ""))
-        if name and status != "gone":
-            cursors[name] = cursor
-        return int(status == "ok")
+    def run(prefix: str) -> Flow[int]:
+        statuses = yield from canceller.cancel_on_shard(prefix, [request])
+        return statuses.count("ok")
 
-    return [
-        Step(partial(run, request, name), 1, groups=[request.group], removed_ids=[request.id])
-        for request, name in messages
-    ]
+    return Step(run, 1, groups=[request.group], removed_ids=[request.id])
 
 
 def plan_dead_letters(
@@ -133,6 +137,27 @@ def plan_dead_letters(
         yield from _plan_front(refs, 1 if isolate_groups else size, pause_reason, interrupted)
 
 
+def batch_steps(steps: Iterable[Step], max_size: int) -> Iterator[list[Step]]:
+    """Yield consecutive mergeable steps together, up to a total size, and any other step alone."""
+    batch: list[Step] = []
+    size = 0
+    for step in steps:
+        fits = step.is_mergeable and size + step.size <= max_size
+        if batch and not (fits and batch[0].is_mergeable):
+            yield batch
+            batch = []
+            size = 0
+        batch.append(step)
+        size += step.size
+    if batch:
+        yield batch
+
+
+def merge_redrives(steps: Iterable[Step], *, to_tail: bool) -> Step:
+    """Return one step that does the work of a batch."""
+    return _redrive_step([ref for step in steps for ref in step.redriven], to_tail=to_tail)
+
+
 def find_paused_groups(prefix: str, reason: str) -> Flow[set[str]]:
     """Return the groups of one shard that are paused with the given reason."""
     groups = yield from find_held(prefix, lambda group: group.held_reason == reason)
@@ -156,7 +181,7 @@ def _plan_front(
             batch = []
         if group in interrupted or len(group_refs) > calls.dead_letters.MAX_REDRIVEN_PER_CALL:
             run = partial(_redrive_paused, group_refs, group=group, reason=pause_reason)
-            yield _redrive_step(group_refs)._replace(run=run)
+            yield _redrive_step(group_refs)._replace(run=run, is_mergeable=False)
         else:
             batch += group_refs
     if batch:
@@ -173,7 +198,7 @@ def _split_by_group(refs: Iterable[DeadLetterRef]) -> dict[str, list[DeadLetterR
 def _redrive_step(refs: Sequence[DeadLetterRef], *, to_tail: bool = False) -> Step:
     messages = [(ref.group, ref.message_id) for ref in refs]
     run = partial(_redrive, refs, to_tail=to_tail)
-    return Step(run, len(refs), messages, dict(messages).keys(), redriven=refs)
+    return Step(run, len(refs), messages, dict(messages).keys(), redriven=refs, is_mergeable=True)
 
 
 def _redrive(refs: Sequence[DeadLetterRef], prefix: str, *, to_tail: bool = False) -> Flow[int]:
@@ -181,7 +206,14 @@ def _redrive(refs: Sequence[DeadLetterRef], prefix: str, *, to_tail: bool = Fals
     entries = [ref.entry for ref in refs]
     redriven = 0
     for _group in {ref.group for ref in refs}:  # Each call completes at least one group.
-        count = yield calls.dead_letters.redrive(prefix, entries, to_tail=to_tail)
+        try:
+            count = yield calls.dead_letters.redrive(prefix, entries, to_tail=to_tail)
+        except InvalidArgument as cause:
+            if not redriven:
+                raise
+            error = PartlyRedriven(*cause.args)
+            error.count = redriven
+            raise error from cause
         redriven += count
         if not count or redriven == len(entries):
             break

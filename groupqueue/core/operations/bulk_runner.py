@@ -12,9 +12,11 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import zip_longest
+from typing import NamedTuple, TypeVar
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
+from groupqueue.core.calls.tasks import Cancellation
 from groupqueue.core.codec import Codec
 from groupqueue.core.inspection.dead_letter_ids import entry_sort_key, parse_cutoff
 from groupqueue.core.inspection.dead_letter_reader import DeadLetterReader
@@ -26,21 +28,27 @@ from groupqueue.core.inspection.message_status import (
     scan_dead_letters,
 )
 from groupqueue.core.messages import SUBGROUP_SEPARATOR, from_epoch_ms
+from groupqueue.core.operations import cancellation
 from groupqueue.core.operations.audit_log import Action, add_message_ids, record_action
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobState, JobView, Progress, read_jobs
 from groupqueue.core.operations.bulk_planner import (
     PAUSE_REASON,
+    PartlyRedriven,
     Step,
+    batch_steps,
     find_paused_groups,
-    plan_cancellations,
+    merge_redrives,
+    plan_cancellation,
     plan_dead_letters,
     plan_resume,
     plan_retries,
 )
-from groupqueue.core.operations.cancellation import GetResultMs, find_messages
+from groupqueue.core.operations.cancellation import Canceller, GetResultMs, find_messages
 from groupqueue.core.operations.redrive_guard import RedriveGuard
 from groupqueue.core.shard_router import Shards
 from groupqueue.exceptions import GroupQueueError, ServerOutOfMemory, ServerUnavailable, WrongShards
+
+T = TypeVar("T")
 
 TRANSIENT_ERRORS = (ServerUnavailable, ServerOutOfMemory, WrongShards)
 """Errors that cause the job to restart. Any other error fails only the current step."""
@@ -48,6 +56,8 @@ POLL_INTERVAL_SECONDS = 2.0
 MAX_POLL_INTERVAL_SECONDS = 30.0
 MAX_TRACKING_SECONDS = 3600.0
 """How long a job waits for its resumed or redriven messages to be attempted."""
+MAX_BURST_SECONDS = 0.1
+"""A batch of a job with a rate limit has no more than the work of this much time."""
 _SUBGROUP_SEPARATOR = SUBGROUP_SEPARATOR.decode(errors="surrogateescape")
 
 
@@ -57,6 +67,14 @@ class _JobLost(Exception):
 
 class _LayoutChanged(GroupQueueError):
     """Resharding has changed the entry ids of the dead letters. Submit the job again."""
+
+
+class _Batch(NamedTuple):
+    """Steps that run together. The job only reports its progress, or stops, between batches."""
+
+    steps: Sequence[Step]
+    flow: Flow[None]
+    """Runs the steps, and records the outcome of each."""
 
 
 def run_job(
@@ -79,7 +97,7 @@ def run_job(
         codec: The queue's codec.
         job_id: Id of the job.
         worker_id: Id of the worker that runs it.
-        should_hand_over: Called after each step and before each wait. If it returns True, the job
+        should_hand_over: Called after each batch and before each wait. If it returns True, the job
             is left for another worker.
         now: The current time. Used to estimate how long other workers have already tracked the
             job's messages.
@@ -203,24 +221,22 @@ class _JobRunner:
         self._scan_cursors = dict(self._cutoffs)
         plans = yield from self._shards.each(partial(self._plan_shard, job, job.request))
         # Interleave the shards so that their servers share the load.
-        steps = [step for row in zip_longest(*plans) for step in row if step]
-        remaining = sum(step.size for step, _ in steps)
+        batches = [batch for row in zip_longest(*plans) for batch in row if batch]
+        steps = [step for batch in batches for step in batch.steps]
+        remaining = sum(step.size for step in steps)
         total = max(job.total, remaining)
         self._progress = Progress(total=total, done=total - remaining)
         yield from self._restore_tracking(
-            {message_id for step, _ in steps for _, message_id in step.messages}
+            {message_id for step in steps for _, message_id in step.messages}
         )
-        for step, flow in steps:
-            if job.request.to_tail and any(
-                group in self._failed_groups for group, _ in step.messages
-            ):
-                self._record_failure(step)  # These messages must not overtake the failed ones.
-                continue
-            yield from self.report_progress("running", step.messages)
-            yield from self._run_step(step, flow)
+        for batch in batches:
+            messages = [message for step in batch.steps for message in step.messages]
+            yield from self.report_progress("running", messages)
+            yield from batch.flow
             if job.request.per_second:
                 yield from self.report_progress()  # The worker may exit during the pause.
-                yield from self._throttle(step.size / job.request.per_second)
+                size = sum(step.size for step in batch.steps)
+                yield from self._throttle(size / job.request.per_second)
             yield from self._hand_over_if_asked()
         yield from self.log_changes()
         yield from self._wait_for_outcomes(_estimate_tracked_seconds(job, now))
@@ -269,10 +285,8 @@ class _JobRunner:
 
     # Planning and steps ----------------------------------------------------------------
 
-    def _plan_shard(
-        self, job: JobView, definition: BulkJob, prefix: str
-    ) -> Flow[list[tuple[Step, Flow[int]]]]:
-        """Return a (step, flow) pair for each of the job's steps on one shard.
+    def _plan_shard(self, job: JobView, definition: BulkJob, prefix: str) -> Flow[list[_Batch]]:
+        """Return the job's steps on one shard, in batches.
 
         The steps only cover groups that were already halted, or dead letters that already existed,
         when the job was submitted.
@@ -298,7 +312,7 @@ class _JobRunner:
                     self._get_result_ms,
                     dedup_ms=self._dedup_ms,
                 )
-                steps = plan_cancellations((yield from found))
+                return self._plan_cancellations(definition, (yield from found))
             else:
                 halted = yield from find_halted(prefix, self._codec, definition.filter)
                 steps = [
@@ -306,9 +320,7 @@ class _JobRunner:
                     for group in halted
                     if group.held_since and group.held_since <= since
                 ]
-            return [
-                (step, self._shards.run_for_group(min(step.groups), step.run)) for step in steps
-            ]
+            return [_Batch([step], self._run_for_group(step)) for step in steps]
         self._check_layout()
         reader = DeadLetterReader(prefix, self._codec, definition.filter.in_shard(shard))
         cutoff = entry_sort_key(self._cutoffs[shard])
@@ -322,19 +334,98 @@ class _JobRunner:
             definition, refs, isolate_groups=True, pause_reason=reason, interrupted=interrupted
         )
         guard = RedriveGuard(self._codec, job.cutoff, to_tail=definition.to_tail)
-        return [(step, self._run_on_shard(shard, step, guard)) for step in plan]
+        size = _get_batch_size(definition, calls.dead_letters.MAX_REDRIVEN_PER_CALL)
+        process = partial(self._process_dead_letters, shard, guard, to_tail=definition.to_tail)
+        return [_Batch(steps, process(steps)) for steps in batch_steps(plan, size)]
 
-    def _run_on_shard(self, shard: int, step: Step, guard: RedriveGuard) -> Flow[int]:
-        def guarded(prefix: str) -> Flow[int]:
+    def _plan_cancellations(
+        self, definition: BulkJob, found: Sequence[tuple[Cancellation, bytes]]
+    ) -> list[_Batch]:
+        canceller = Canceller({request.id: list_name for request, list_name in found})
+        size = _get_batch_size(definition, cancellation.MAX_BATCH_SIZE)
+        batches = []
+        for requests in calls.common.chunked([request for request, _list_name in found], size):
+            steps = [plan_cancellation(canceller, request) for request in requests]
+            batches.append(_Batch(steps, self._cancel(canceller, requests, steps)))
+        return batches
+
+    def _cancel(
+        self, canceller: Canceller, requests: Sequence[Cancellation], steps: Sequence[Step]
+    ) -> Flow[None]:
+        """Cancel a batch of messages. If one of them fails, cancel the rest one at a time."""
+        remaining = []
+        try:
+            yield from canceller.cancel(self._shards, requests)
+        except TRANSIENT_ERRORS:
+            raise
+        except GroupQueueError:
+            pass  # The message's own step reports the error.
+        finally:  # A restarted job won't find these messages, so they must be counted now.
+            for request, step in zip(requests, steps, strict=True):
+                if status := canceller.statuses.get(request.id):
+                    self._record_success(step, changed=int(status == "ok"))
+                else:
+                    remaining.append(step)
+        for step in remaining:
+            yield from self._run_for_group(step)
+
+    def _process_dead_letters(
+        self, shard: int, guard: RedriveGuard, steps: Sequence[Step], *, to_tail: bool
+    ) -> Flow[None]:
+        """Redrive or drop a batch of dead letters. If that fails, run its steps one at a time."""
+        allowed = yield from self._select_allowed(shard, guard, steps, to_tail=to_tail)
+        if len(allowed) <= 1:
+            for step in allowed:
+                yield from self._run_step(step, self._run_on_shard(shard, step.perform))
+            return
+
+        merged = merge_redrives(allowed, to_tail=to_tail)
+        try:
+            changed = yield from self._run_on_shard(shard, merged.perform)
+        except (*TRANSIENT_ERRORS, _LayoutChanged):
+            raise
+        except GroupQueueError as error:
+            changed = error.count if isinstance(error, PartlyRedriven) else 0
+        else:
+            self._record_success(merged, changed)
+            return
+        self._unlogged += changed
+        for step in allowed:
+            yield from self._process_dead_letters(shard, guard, [step], to_tail=to_tail)
+            if changed and self._failed_groups.isdisjoint(step.groups):
+                self._add_to_log(step)  # The batch may have left this step nothing to change.
+
+    def _select_allowed(
+        self, shard: int, guard: RedriveGuard, steps: Sequence[Step], *, to_tail: bool
+    ) -> Flow[list[Step]]:
+        """Return the steps that wouldn't pass a failed message, and record the others as failed."""
+        refs = [ref for step in steps for ref in step.redriven]
+        left_out = yield from self._run_on_shard(
+            shard, lambda prefix: guard.check(prefix, shard, refs)
+        )
+        if left_out:
+            self.error = (
+                f"group {min(left_out)!r} was left out, because an earlier message of it has"
+                " failed again since the job was submitted"
+            )
+        allowed = []
+        for step in steps:
+            follows_failed_step = to_tail and not self._failed_groups.isdisjoint(step.groups)
+            if follows_failed_step or not left_out.isdisjoint(step.groups):
+                self._record_failure(step)
+            else:
+                allowed.append(step)
+        return allowed
+
+    def _run_for_group(self, step: Step) -> Flow[None]:
+        return self._run_step(step, self._shards.run_for_group(min(step.groups), step.run))
+
+    def _run_on_shard(self, shard: int, operation: Callable[[str], Flow[T]]) -> Flow[T]:
+        def run(prefix: str) -> Flow[T]:
             self._check_layout()
-            if left_out := (yield from guard.check(prefix, shard, step.redriven)):
-                raise GroupQueueError(
-                    f"group {min(left_out)!r} was left out, because an earlier message of it has"
-                    " failed again since the job was submitted"
-                )
-            return (yield from step.perform(prefix))
+            return operation(prefix)
 
-        return self._shards.at(shard, guarded)
+        return self._shards.at(shard, run)
 
     def _check_layout(self) -> None:
         layout = self._shards.layout
@@ -344,18 +435,25 @@ class _JobRunner:
     def _run_step(self, step: Step, flow: Flow[int]) -> Flow[None]:
         """Run a step, recording its failure without ending the job."""
         try:
-            if changed := (yield from flow):
-                self._unlogged += changed
-                self._unlogged_groups.update(step.groups)
-                add_message_ids(self._unlogged_ids, step.message_ids)
+            changed = yield from flow
         except (*TRANSIENT_ERRORS, _LayoutChanged):
             raise
         except GroupQueueError as error:
             self.error = str(error)
             self._record_failure(step)
         else:
-            self._progress = self._progress._replace(done=self._progress.done + step.size)
-            self._tracked |= {message_id: group for group, message_id in step.messages}
+            self._record_success(step, changed)
+
+    def _record_success(self, step: Step, changed: int) -> None:
+        if changed:
+            self._unlogged += changed
+            self._add_to_log(step)
+        self._progress = self._progress._replace(done=self._progress.done + step.size)
+        self._tracked |= {message_id: group for group, message_id in step.messages}
+
+    def _add_to_log(self, step: Step) -> None:
+        self._unlogged_groups.update(step.groups)
+        add_message_ids(self._unlogged_ids, step.message_ids)
 
     def _record_failure(self, step: Step) -> None:
         self._progress = self._progress._replace(failed=self._progress.failed + step.size)
@@ -448,6 +546,13 @@ class _JobRunner:
             prefix, self._tracked, after=after
         )
         return statuses
+
+
+def _get_batch_size(definition: BulkJob, maximum: int) -> int:
+    """Return the size of a job's batches. With a rate limit, they are small, to avoid bursts."""
+    if not definition.per_second:
+        return maximum
+    return max(1, min(maximum, int(definition.per_second * MAX_BURST_SECONDS)))
 
 
 def _estimate_tracked_seconds(job: JobView, now: datetime.datetime | None) -> float:

@@ -1,18 +1,25 @@
-"""Cancel one message of a known group, or find the messages to cancel."""
+"""Cancel messages whose groups are known, or find the messages to cancel."""
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from groupqueue.core import calls
-from groupqueue.core.calls import Flow
+from groupqueue.core.calls import Flow, ScriptCall
+from groupqueue.core.calls.common import OperatorAction, Reply
 from groupqueue.core.calls.inspection import MessageSource, ScanPosition
 from groupqueue.core.calls.tasks import Cancellation
 from groupqueue.core.codec import Codec
 from groupqueue.core.inspection.stored_messages import decode_message
 from groupqueue.core.messages import get_group_name, split_element
+from groupqueue.core.shard_router import Shards
+
+MAX_BATCH_SIZE = 100
+"""How many messages to cancel in one action."""
 
 GetResultMs = Callable[[str, Any], int | None]
 """Returns a task's result retention, given its topic and payload, or None for other messages."""
@@ -22,12 +29,68 @@ GetResultMs = Callable[[str, Any], int | None]
 _SOURCES: tuple[MessageSource, ...] = ("scheduled", "queued", "halted")
 
 
-def cancel(prefix: str, request: Cancellation, cursor: str = "") -> Flow[tuple[str, str]]:
-    """Return the last status of `cancel_message`, and a cursor for earlier messages."""
-    status = "more"
-    while status == "more":
-        status, cursor = yield calls.tasks.cancel_message(prefix, request, cursor)
-    return status, cursor
+class Canceller:
+    """Cancels batches of messages in order. A durable queue records a batch as one action.
+
+    A message that already has a status is skipped, so a batch can be repeated after a shard has
+    rejected one of its calls. After ServerUnavailable, Redis may have lost the cancellations, so
+    start again with a new instance.
+    """
+
+    def __init__(self, list_names: Mapping[str, bytes] | None = None) -> None:
+        self.statuses: dict[str, str] = {}
+        """The final reply of `cancel_message` for each message so far, by id."""
+        self._list_names = list_names or {}
+        """By id, for messages that are cancelled from the back of their list to its front."""
+        self._list_cursors: dict[bytes, str] = {}
+        """Where each list's last message was found, so that the list is only searched once."""
+
+    def cancel(self, shards: Shards, requests: Sequence[Cancellation]) -> Flow[list[str]]:
+        """Cancel messages on their shards, and return their statuses."""
+
+        def run(prefix: str, indexes: list[int]) -> Flow[list[str]]:
+            return self.cancel_on_shard(prefix, [requests[index] for index in indexes])
+
+        return shards.run_for_groups([request.group for request in requests], run)
+
+    def cancel_on_shard(self, prefix: str, requests: Sequence[Cancellation]) -> Flow[list[str]]:
+        """Like `cancel`, within a flow that has already been routed to its shard."""
+        remaining = deque(requests)
+        cursors: dict[str, str] = {}  # By id, for a search that takes several calls.
+
+        def store_reply(call: ScriptCall[list[str]], message_id: str, reply: Reply) -> None:
+            status, cursor = call.decode(reply)
+            if status == "more":
+                cursors[message_id] = cursor
+                return
+            self.statuses[message_id] = status
+            list_name = self._list_names.get(message_id)
+            if list_name and status != "gone":
+                self._list_cursors[list_name] = cursor
+
+        def get_next_call() -> ScriptCall[Any] | None:
+            while remaining and remaining[0].id in self.statuses:
+                remaining.popleft()
+            if not remaining:
+                return None
+            request = remaining[0]
+            list_cursor = self._list_cursors.get(self._list_names.get(request.id, b""), "")
+            cursor = cursors.get(request.id, list_cursor)
+            call: ScriptCall[Any] = calls.tasks.cancel_message(prefix, request, cursor)
+            decode = partial(store_reply, call, request.id)
+            return dataclasses.replace(call, decode=decode, action=action)
+
+        ids = [request.id for request in requests if request.id not in self.statuses]
+        action = OperatorAction(cancelled_ids=ids, is_immediate=True, get_next_call=get_next_call)
+        while call := get_next_call():
+            yield call
+        return [self.statuses[request.id] for request in requests]
+
+
+def cancel(prefix: str, request: Cancellation) -> Flow[str]:
+    """Cancel one message, and return the last status of `cancel_message`."""
+    [status] = yield from Canceller().cancel_on_shard(prefix, [request])
+    return status
 
 
 def ask_to_stop(prefix: str, request: Cancellation) -> Flow[str]:
