@@ -30,7 +30,8 @@ def record_delivery(delivery: Delivery) -> None:
 
 
 # Matches a Unix timestamp in ms (13 digits) or µs (16 digits), alone or in a message header.
-TIMESTAMP = re.compile(rb'\d{13}(?=(?:\d{13})?\[")|\b\d{13}(?:\d{3})?\b')
+# A replaced position has a leading zero, which stays.
+TIMESTAMP = re.compile(rb'\d{13}(?=(?:\d{13})?\[")|\b\d{13}(?:\d{3})?\b|(?<=^0)\d{16}\b')
 
 
 def restore(client: Any, file: Path, *, hours_ago: float = 0) -> int:

@@ -4,8 +4,8 @@
 `store_recovery.py` (commit 10a58a04), `store_controls.py` (commit 6ef0ffe8), `store_tasks.py`
 (commit f01d80dd), `store_links.py` (commit f5100a06), `store_types.py` (commit 405f494b),
 `store_outcomes.py` (commit fad6cfcc), `store_endings.py` (commit bed942f6), `store_order.py`
-(commit 8995a7f8) and `store_purges.py` (commit 02d12732) generated the data and describe each
-group.
+(commit 8995a7f8), `store_purges.py` (commit 02d12732) and `store_positions.py` (commit 9d789803)
+generated the data and describe each group.
 """
 
 from __future__ import annotations
@@ -136,6 +136,10 @@ from_8995a7f8 = pytest.mark.parametrize(
 FILE_02D12732 = Path(__file__).with_name("release-02d12732.json")
 from_02d12732 = pytest.mark.parametrize(
     ("migration", "file"), [pytest.param("0007_inbox_endings", FILE_02D12732, id="02d12732")]
+)
+FILE_9D789803 = Path(__file__).with_name("release-9d789803.json")
+from_9d789803 = pytest.mark.parametrize(
+    ("migration", "file"), [pytest.param("0007_inbox_endings", FILE_9D789803, id="9d789803")]
 )
 
 Handled = dict[str, list[Any]]
@@ -1015,3 +1019,32 @@ def test_superseded_call_reports_the_survivor_that_its_record_names(ids: dict[st
 
     assert shop.calls == []
     assert accounts.debit.get_result(ids["superseded"]).errors[-1].exception_class is TaskCancelled
+
+
+@from_9d789803
+@pytest.mark.usefixtures("migrated")
+def test_later_message_stays_behind_a_replaced_position(default_client: redis.Redis) -> None:
+    call_command("group_queues", "kept-rows", "adopt", "--yes", stdout=io.StringIO())
+    assert run_cli("relay").code == 0
+    assert [message.payload for message in get_queue().peek("steps").messages] == [1, 2, 3]
+
+    default_client.flushdb()
+    assert run_cli("relay").code == 0
+
+    assert [message.payload for message in get_queue().peek("steps").messages] == [2, 1, 3]
+
+
+@from_9d789803
+@pytest.mark.usefixtures("shift_ms")
+def test_markers_with_long_ids_can_be_continued(default_client: redis.Redis, file: Path) -> None:
+    default_client.flushdb()
+    restore(default_client, file, hours_ago=-1)  # A marker only lasts for 30 seconds.
+    queue = get_queue()
+    statuses = []
+
+    for key in default_client.keys("*:marker:*"):
+        marker_id = key.decode().rpartition(":")[2]
+        marker = calls.durable.Marker(marker_id, step=int(default_client.get(key)))
+        statuses.append(queue.perform(calls.durable.mark(queue.prefix, marker)))
+
+    assert statuses == ["ok", "ok"]
