@@ -54,6 +54,7 @@ _POSTGRESQL = {
         ErrorKind.PERMANENT,
     ),
 }
+_POSTGRESQL_SERIALIZATION_FAILURE = "40001"
 _MYSQL = {
     **dict.fromkeys((1036, 1792, 1836, 1874), ErrorKind.READ_ONLY),
     **dict.fromkeys((1054, 1146), ErrorKind.MISSING_SCHEMA),
@@ -90,6 +91,23 @@ def classify(error: BaseException) -> ErrorKind | None:
     return None
 
 
+def describe(error: BaseException) -> str:
+    """Return an error's message, without the statement that PostgreSQL quotes after it."""
+    return get_message(error).partition("\nLINE ")[0]
+
+
+def is_serialization_failure(error: BaseException) -> bool:
+    """Return whether Django's error says that a transaction has conflicted with a concurrent one.
+
+    PostgreSQL reports this above READ COMMITTED. A new transaction sees the other one's writes.
+    """
+    return _get_sqlstate(get_cause(error)) == _POSTGRESQL_SERIALIZATION_FAILURE
+
+
+def _get_sqlstate(error: object) -> str | None:
+    return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
+
+
 def _classify_code(error: Any) -> ErrorKind | None:
     # Check the number first, because PyMySQL also provides MySQL's much less precise SQLSTATE.
     if error.args and isinstance(number := error.args[0], int):
@@ -97,7 +115,7 @@ def _classify_code(error: Any) -> ErrorKind | None:
             is_read_only = "read-only" in get_message(error).replace("_", "-")
             return ErrorKind.READ_ONLY if is_read_only else None
         return _MYSQL.get(number)
-    if sqlstate := getattr(error, "sqlstate", None) or getattr(error, "pgcode", None):
+    if sqlstate := _get_sqlstate(error):
         return _POSTGRESQL.get(sqlstate) or _POSTGRESQL.get(sqlstate[:2])
     if (code := getattr(error, "sqlite_errorcode", None)) != _SQLITE_ERROR:
         return ErrorKind.MISSING_VALUE if code == _SQLITE_CONSTRAINT_NOTNULL else None

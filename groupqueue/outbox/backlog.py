@@ -11,7 +11,7 @@ from django.db import Error, connections, transaction
 from django.db.models import Count, Min, Q
 
 from groupqueue import conf
-from groupqueue.core.database_errors import ErrorKind, classify
+from groupqueue.core.database_errors import ErrorKind, classify, describe
 from groupqueue.core.messages import Envelope
 from groupqueue.database.connection_recovery import discard_if_broken
 from groupqueue.database.query_timeouts import query_timeout
@@ -154,7 +154,9 @@ def _query_backlog(using: str, queue: str, group: str | None) -> Backlog:
     except Error as error:
         if connection.autocommit:
             discard_if_broken(using, error)
-        return Backlog(trouble=f"could not query the outbox in database {using!r}: {error}")
+        return Backlog(
+            trouble=f"could not query the outbox in database {using!r}: {describe(error)}"
+        )
     finally:
         if not was_open:  # This may be a short-lived thread, which would leak the connection.
             connection.close()

@@ -22,7 +22,7 @@ from django.db.models import Q, QuerySet
 from groupqueue import conf
 from groupqueue.common import key_prefix_for_tests
 from groupqueue.core.calls.common import chunked
-from groupqueue.core.database_errors import ErrorKind, classify
+from groupqueue.core.database_errors import ErrorKind, classify, describe
 from groupqueue.core.identifiers import get_timestamp_ms, new_id
 from groupqueue.core.messages import Envelope, EnvelopeOptions
 from groupqueue.database.connection_recovery import discard_if_broken
@@ -101,7 +101,7 @@ def retry_write(using: str, queue: str, envelopes: Sequence[Envelope], error: Er
                 f"Database {using!r} has no outbox yet. {advice} If a migration publishes or"
                 f" enqueues, add {LAST_MIGRATION} to its dependencies."
             )
-        error.args = (f"{error}\n{advice}",)
+        error.args = (f"{describe(error)}\n{advice}",)
     was_closed = discard_if_broken(using, error)
     if not was_closed:
         raise error

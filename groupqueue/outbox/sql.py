@@ -15,9 +15,10 @@ import json
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from django.db import connections, transaction
+from django.db import OperationalError, connections, transaction
 from django.db.models import Model
 
+from groupqueue.core.database_errors import is_serialization_failure
 from groupqueue.database.query_timeouts import query_timeout
 
 Settings = Mapping[str, str]
@@ -34,6 +35,7 @@ UNFLUSHED: Settings = {**INDEXED, "synchronous_commit": "off"}
 """Doesn't wait for the disk. Only for a write that can safely be lost if the database crashes."""
 
 PRIMARY = "PRIMARY"
+MAX_CONFLICTS = 5
 
 _encode_json = json.JSONEncoder(ensure_ascii=False).encode
 
@@ -163,6 +165,23 @@ def to_array(values: Iterable[str | int]) -> str:
 
 
 def _run(connection: Any, cursor: Any, sql: str, values: Sequence[Any], settings: Settings) -> None:
+    """Execute a statement, and repeat it after a conflict if it is a transaction by itself.
+
+    If the server's default is REPEATABLE READ, one of two processes that delete a row fails.
+    """
+    for attempt in range(1, MAX_CONFLICTS + 1):
+        try:
+            _send(connection, cursor, sql, values, settings)
+            return
+        except OperationalError as error:
+            can_retry = connection.autocommit and is_serialization_failure(error)
+            if not can_retry or attempt == MAX_CONFLICTS:
+                raise
+
+
+def _send(
+    connection: Any, cursor: Any, sql: str, values: Sequence[Any], settings: Settings
+) -> None:
     """Execute a statement with its settings, and leave the cursor at the statement's result."""
     if not settings or connection.vendor != "postgresql":
         cursor.execute(sql, values)

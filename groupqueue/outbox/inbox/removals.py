@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 from django.db import OperationalError, connections, transaction
 
-from groupqueue.core.database_errors import ErrorKind, classify
+from groupqueue.core.database_errors import ErrorKind, classify, is_serialization_failure
 from groupqueue.database.query_timeouts import TIMEOUT_SECONDS, query_timeout
 from groupqueue.outbox import queries, sql
 from groupqueue.outbox.inbox.queries import (
@@ -146,7 +146,9 @@ def _transaction(inbox: Inbox, message_ids: Collection[str]) -> Iterator[None]:
                 sql.select(using, f"SELECT {columns}", settings={})
             yield
     except OperationalError as error:
-        if classify(error) is ErrorKind.LOCK_TIMEOUT or "database is locked" in str(error):
+        is_locked = classify(error) is ErrorKind.LOCK_TIMEOUT or "database is locked" in str(error)
+        # Under REPEATABLE READ, an insert also fails if the other transaction has just committed.
+        if is_locked or is_serialization_failure(error):
             raise Locked(str(error)) from error
         raise
 
