@@ -1,13 +1,15 @@
 """Delete all waiting messages of a queue, without needing a worker.
 
-The messages are listed first, so that the operator confirms exactly the ones that are deleted. Each
-is then cancelled, which also deletes its row and, if a task is in Redis, records its result.
+The messages are listed first, so that the operator confirms exactly the ones that are deleted. They
+are then cancelled in batches, which also deletes their rows and records the results of the tasks
+that are in Redis.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Literal, NamedTuple
@@ -16,15 +18,17 @@ from django.utils.translation import gettext as _
 
 from groupqueue import conf
 from groupqueue.actions.base import ActionContext, ActionResult
+from groupqueue.core.calls.common import chunked
 from groupqueue.core.calls.inspection import MessageSource
 from groupqueue.core.inspection.partial_reads import run_unless_resharding
-from groupqueue.core.messages import get_group_name, split_element
-from groupqueue.core.operations.cancellation import scan_unfinished
-from groupqueue.exceptions import GroupQueueError, ServerOutOfMemory
+from groupqueue.core.inspection.stored_messages import decode_message
+from groupqueue.core.messages import get_group_name
+from groupqueue.core.operations import cancellation
+from groupqueue.exceptions import GroupQueueError, ServerOutOfMemory, WrongKeyType
 from groupqueue.outbox.backlog import get_outbox_databases
 from groupqueue.outbox.row_inspector import translate_errors
 from groupqueue.queues import Queue
-from groupqueue.queues.cancellation import CancelStatus, cancel_message
+from groupqueue.queues.cancellation import CancelStatus, purge_messages
 
 
 class Location(NamedTuple):
@@ -43,6 +47,8 @@ class QueueContents:
     messages: dict[str, Location] = field(default_factory=dict)
     """The messages by id. Each group is listed from back to front, so that a worker can't run a
     message after the one before it has been deleted."""
+    retentions_ms: dict[str, int | None] = field(default_factory=dict)
+    """How long to keep the result of each message that is in Redis. None unless it is a task."""
     lost_groups: dict[str, set[str]] = field(default_factory=dict)
     """The groups with kept rows that Redis lacks, by database."""
     leftover_rows: dict[str, str] = field(default_factory=dict)
@@ -73,18 +79,18 @@ def read_contents(queue: Queue) -> QueueContents:
             rows_by_database[using] = unfinished_rows.read(queue.name, using)
     stored = _read_shards(queue)
 
-    contents = QueueContents()
+    contents = QueueContents(retentions_ms=stored.retentions_ms)
     for using, rows in rows_by_database.items():
         contents.dead_rows += rows.dead_count
         if not conf.get_config(queue.name).durable:
             contents.leftover_rows |= dict.fromkeys(rows.kept, using)
         for message_id, group in (rows.pending | rows.kept).items():
-            if message_id in stored:
+            if message_id in stored.messages:
                 continue
             contents.messages[message_id] = Location(group, "database")
             if message_id in rows.kept:
                 contents.lost_groups.setdefault(using, set()).add(group)
-    contents.messages.update(stored)
+    contents.messages.update(stored.messages)
     return contents
 
 
@@ -92,24 +98,12 @@ def purge_all(context: ActionContext, confirmed: QueueContents | None = None) ->
     """Delete the messages that the operator has confirmed, or else all that are waiting now."""
     queue = context.queue
     contents = confirmed or read_contents(queue)
-    deleted = Counter[str]()  # By group.
-    running_ids = set()
-    unrestored_groups = set()
+    purge = _Purge(queue, contents)
+    deleted = purge.deleted
     try:
         _restore_lost_groups(queue, contents)
-        for message_id, location in contents.messages.items():
-            if not location.group or location.group in unrestored_groups:
-                continue
-            try:
-                status = _delete_message(queue, contents, message_id)
-            except ServerOutOfMemory:  # Leave the group's earlier messages too, to avoid a gap.
-                unrestored_groups.add(location.group)
-                continue
-            if status is CancelStatus.CANCELLED:
-                deleted[location.group] += 1
-            elif status is CancelStatus.LEASED:
-                running_ids.add(message_id)
-        remaining = _count_remaining(queue, running_ids)
+        purge.run()
+        remaining = _count_remaining(queue, purge.running_ids)
     except KeyboardInterrupt:
         return _record_interruption(context, deleted)
     except GroupQueueError:
@@ -119,31 +113,92 @@ def purge_all(context: ActionContext, confirmed: QueueContents | None = None) ->
 
     data = {"messages": deleted.total(), "remaining": remaining}
     warnings = _describe_remaining(queue, remaining)
-    if unrestored_groups:
+    if purge.unrestored_groups:
         text = _(
             "Groups left because Redis is too full to restore their lost messages: %d. Run"
             " `drop-results` and try again, or use `purge GROUP`."
         )
-        warnings += (text % len(unrestored_groups),)
+        warnings += (text % len(purge.unrestored_groups),)
     if not deleted:
         return ActionResult("none", _("No messages were deleted."), data, warnings)
     result = ActionResult("ok", _("Messages deleted: %d.") % deleted.total(), data, warnings)
     return context.record(result, count=deleted.total(), groups=deleted.keys())
 
 
-def _read_shards(queue: Queue) -> dict[str, Location]:
-    found: dict[str, Location] = {}
+class _Purge:
+    """Deletes listed messages. If one fails, its group's earlier messages stay, to avoid a gap."""
+
+    def __init__(self, queue: Queue, contents: QueueContents) -> None:
+        self.deleted = Counter[str]()
+        """The number of messages by group."""
+        self.running_ids: set[str] = set()
+        self.unrestored_groups: set[str] = set()
+        self._damaged_groups: dict[str, WrongKeyType] = {}
+        self._queue = queue
+        self._contents = contents
+        self._processed_ids: set[str] = set()
+
+    def run(self) -> None:
+        """Delete all that can be deleted, and then raise the error of any damaged group."""
+        for ids in chunked(list(self._contents.messages), cancellation.MAX_BATCH_SIZE):
+            try:
+                self._delete(ids)
+            except (ServerOutOfMemory, WrongKeyType):
+                for message_id in ids:
+                    self._delete_alone(message_id)
+        if self._damaged_groups:
+            raise next(iter(self._damaged_groups.values()))
+
+    def _delete_alone(self, message_id: str) -> None:
+        group = self._contents.messages[message_id].group
+        try:
+            self._delete([message_id])
+        except ServerOutOfMemory:
+            self.unrestored_groups.add(group)
+        except WrongKeyType as error:
+            self._damaged_groups[group] = error
+
+    def _delete(self, ids: Sequence[str]) -> None:
+        groups = {}
+        for message_id in ids:
+            group = self._contents.messages[message_id].group
+            has_failed = group in self.unrestored_groups or group in self._damaged_groups
+            if group and not has_failed and message_id not in self._processed_ids:
+                groups[message_id] = group
+        canceller = cancellation.Canceller()
+        try:
+            purge_messages(self._queue, canceller, groups, self._contents.retentions_ms)
+        finally:
+            for message_id, status in canceller.statuses.items():
+                self._finish(message_id, groups[message_id], CancelStatus(status))
+
+    def _finish(self, message_id: str, group: str, status: CancelStatus) -> None:
+        self._processed_ids.add(message_id)
+        if status is CancelStatus.CANCELLED:
+            self.deleted[group] += 1
+        elif status is CancelStatus.LEASED:
+            self.running_ids.add(message_id)
+        using = self._contents.leftover_rows.get(message_id)
+        if using and status.is_cancelled:
+            _delete_leftover_row(self._queue, using, message_id)
+
+
+def _read_shards(queue: Queue) -> QueueContents:
+    found = QueueContents()
+    codec = conf.get_config(queue.name).codec
 
     def add(source: MessageSource, name: bytes, element: bytes) -> None:
-        message_id, *_fields = split_element(element)
-        found[message_id] = Location(get_group_name(name), source)
+        message = decode_message(element, codec)
+        found.messages[message.id] = Location(get_group_name(name), source)
+        found.retentions_ms[message.id] = conf.get_result_ms(message.topic, message.payload)
 
-    queue.run(run_unless_resharding(queue.shards, "purge", partial(scan_unfinished, visit=add)))
+    scan = partial(cancellation.scan_unfinished, visit=add)
+    queue.run(run_unless_resharding(queue.shards, "purge", scan))
     return found
 
 
 def _restore_lost_groups(queue: Queue, contents: QueueContents) -> None:
-    """Restore in bulk. Otherwise, each cancellation would restore its group and log a warning."""
+    """Restore in bulk. Otherwise, each batch would restore its groups and log a warning."""
     for using, groups in contents.lost_groups.items():
         from groupqueue.outbox.durable.restoring import Restorer  # noqa: PLC0415 - imports models
         from groupqueue.outbox.durable.rows import KeptRows  # noqa: PLC0415
@@ -151,14 +206,6 @@ def _restore_lost_groups(queue: Queue, contents: QueueContents) -> None:
         # A full Redis can still be purged. Some of these messages may only have finished.
         with translate_errors(using), contextlib.suppress(ServerOutOfMemory):
             queue.run(Restorer(KeptRows(queue.name, using)).restore(groups))
-
-
-def _delete_message(queue: Queue, contents: QueueContents, message_id: str) -> CancelStatus:
-    group = contents.messages[message_id].group
-    status = cancel_message(queue, message_id, group, is_task=False, is_purge=True)
-    if status.is_cancelled and message_id in contents.leftover_rows:
-        _delete_leftover_row(queue, contents.leftover_rows[message_id], message_id)
-    return status
 
 
 def _delete_leftover_row(queue: Queue, using: str, message_id: str) -> None:

@@ -1,4 +1,4 @@
-"""Cancel one message, whether it is in Redis, in the outbox or waiting for a commit.
+"""Cancel a message, whether it is in Redis, in the outbox or waiting for a commit.
 
 The message is looked for in the caller's open transaction, then in the database, then in Redis.
 What is found becomes a `Cancellation`, the request for `cancel_message.lua`. That script decides
@@ -16,6 +16,8 @@ For a `once` task on a durable queue, the inbox has the last word; see inbox_can
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Collection, Iterator, Mapping
 from enum import StrEnum
 from functools import partial
 from typing import NamedTuple
@@ -31,7 +33,7 @@ from groupqueue.core.messages import Envelope
 from groupqueue.core.operations import cancellation
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.outbox import own_connections
-from groupqueue.outbox.backlog import find_unfinished, get_outbox_databases
+from groupqueue.outbox.backlog import get_outbox_databases
 from groupqueue.outbox.row_inspector import OutboxUnavailable, translate_errors
 from groupqueue.publishing import transactions
 from groupqueue.queues import Queue
@@ -64,6 +66,8 @@ class _Row(NamedTuple):
 
     envelope: Envelope
     using: str
+    database: str
+    """The name by which Redis knows the database."""
     outbox_key: int | None = None
     """The primary key, if the row is in the outbox table."""
     is_rejected: bool = False
@@ -78,13 +82,21 @@ class _Target(NamedTuple):
     """Whether the caller has published it in a transaction that is still open."""
 
 
+@contextlib.contextmanager
+def _raise_public_errors() -> Iterator[None]:
+    try:
+        yield
+    except OutboxUnavailable as error:
+        raise ServerUnavailable(str(error)) from error
+
+
+@_raise_public_errors()
 def cancel_message(
     queue: Queue,
     message_id: str,
     group: str = "",
     *,
     is_task: bool,
-    is_purge: bool = False,
     duplicate_id: str = "",
 ) -> CancelStatus:
     """Cancel a message wherever it waits.
@@ -96,15 +108,16 @@ def cancel_message(
         is_task: True if the project's code is cancelling a task, and False for an operator. Only
             an operator can cancel a plain message, a merged task, or a `once` task that has
             already committed. Such a task may have to be removed if it has halted its group.
-        is_purge: If true, don't ask a running task to stop, and store no result for an unsent
-            task. Such results would copy the outbox's backlog to Redis, even beyond `maxmemory`.
         duplicate_id: The id by which the caller knows the task, if that call was a duplicate. After
             a loss, its row could be sent as an original, so the inbox cancels it too.
+
+    Raises:
+        ServerUnavailable: If Redis or one of the queue's databases is unavailable.
     """
-    if not (message_id.isascii() and message_id.isalnum()):
+    if not _is_valid_id(message_id):
         return CancelStatus.GONE
     databases = get_outbox_databases(queue.name)
-    asks_first = not is_purge and any(connections[using].vendor == "sqlite" for using in databases)
+    asks_first = any(connections[using].vendor == "sqlite" for using in databases)
     try:
         target = _find_target(queue, message_id, group, is_task=is_task)
     except OutboxUnavailable:
@@ -117,8 +130,7 @@ def cancel_message(
         return CancelStatus.GONE
 
     request = target.request._replace(
-        may_stop=not is_purge,
-        body=b"" if is_purge else target.request.body,
+        may_stop=True,
         # With this flag, the script replies MERGED instead of cancelling a merged task.
         keeps_merged=is_task,
         # No worker has seen an unsent call, so it can't have superseded others.
@@ -128,19 +140,65 @@ def cancel_message(
     if needs_write_lock and (status := _ask_to_stop(queue, request)):
         return status
     target = target._replace(request=request)
-    if conf.get_config(queue.name).durable and _targets_task(request) and not is_purge:
+    if conf.get_config(queue.name).durable and _targets_task(request):
         return _cancel_durable_task(queue, target, duplicate_id)
     return _cancel(queue, target)
+
+
+def purge_messages(
+    queue: Queue,
+    canceller: cancellation.Canceller,
+    groups: Mapping[str, str],
+    retentions_ms: Mapping[str, int | None],
+) -> None:
+    """Cancel a batch of messages for a purge, which asks no running task to stop.
+
+    Args:
+        queue: The messages' queue.
+        canceller: Receives the status of each message, even if a later one raises an error.
+        groups: The messages' groups by id, in the order in which to cancel them.
+        retentions_ms: The `retention_ms` of the messages that were seen in Redis, by id.
+    """
+    ids = list(filter(_is_valid_id, groups))
+    find_rows = partial(_find_rows, queue.name, ids)
+    rows = own_connections.run_with_new_snapshot(find_rows, get_outbox_databases(queue.name))
+    dedup_ms = _get_dedup_window_ms(queue.name)
+    targets = []
+    for message_id in ids:
+        group = groups[message_id]
+        row = rows.get(message_id)
+        if row and not transactions.find_unsent(queue.name, message_id):
+            targets.append(_Target(_build_row_request(queue.name, row), row, is_unsent=False))
+        elif message_id in retentions_ms:
+            request = Cancellation(group, message_id, retentions_ms[message_id], dedup_ms=dedup_ms)
+            targets.append(_Target(request, row=None, is_unsent=False))
+        elif target := _find_target(queue, message_id, group, is_task=False):
+            targets.append(target)
+
+    # Results for unsent tasks would copy the outbox's backlog to Redis, even beyond `maxmemory`.
+    requests = [target.request._replace(body=b"") for target in targets]
+    try:
+        queue.run(canceller.cancel(queue.shards, requests))
+    finally:
+        for target in targets:
+            status = canceller.statuses.get(target.request.id)
+            if status and CancelStatus(status).is_cancelled:
+                _delete_copies(queue.name, target)
+
+
+def _is_valid_id(message_id: str) -> bool:
+    return message_id.isascii() and message_id.isalnum()  # Databases reject some other characters.
 
 
 def _find_target(queue: Queue, message_id: str, group: str, *, is_task: bool) -> _Target | None:
     """Find a message, or return None if it is unknown or the caller may not cancel it."""
     # Look in the order in which a message moves, so that it can't be missed.
     unsent = transactions.find_unsent(queue.name, message_id)
-    find_row = partial(_find_row, queue.name, message_id)
+    find_rows = partial(_find_rows, queue.name, [message_id])
     databases = get_outbox_databases(queue.name)
     # No other connection can see an unsent message's row.
-    row = find_row() if unsent else own_connections.run_with_new_snapshot(find_row, databases)
+    rows = find_rows() if unsent else own_connections.run_with_new_snapshot(find_rows, databases)
+    row = rows.get(message_id)
     if row:
         request = _build_row_request(queue.name, row)
     elif unsent:
@@ -177,7 +235,7 @@ def _cancel_durable_task(queue: Queue, target: _Target, duplicate_id: str) -> Ca
 
 def _cancel(queue: Queue, target: _Target) -> CancelStatus:
     """Run the script, and delete the message's other copies if it was cancelled."""
-    request, row, is_unsent = target
+    request, row, _is_unsent = target
     message_id = request.id
     # The script can't tell an unsent call from a merged, lost one, so try to send it first.
     is_absent = False
@@ -191,12 +249,10 @@ def _cancel(queue: Queue, target: _Target) -> CancelStatus:
             f"nothing was changed, because task {message_id} coalesces, and could not be sent from"
             " the outbox to Redis yet; try again"
         )
-    if status is CancelStatus.LEASED and request.may_stop and _targets_task(request):
+    if status is CancelStatus.LEASED and _targets_task(request):
         return CancelStatus.ASKED
     if status.is_cancelled:
-        transactions.discard_unsent(queue.name, message_id)
-        if row:
-            _delete_row(row, is_uncommitted=is_unsent)
+        _delete_copies(queue.name, target)
     return status
 
 
@@ -230,21 +286,38 @@ def _may_project_cancel(queue: str, request: Cancellation) -> bool:
     return _targets_task(request) and not _is_recorded(queue, request)
 
 
-def _find_row(queue: str, message_id: str) -> _Row | None:
-    """Return a message's row, unless the message is a dead letter."""
+def _find_rows(queue: str, message_ids: Collection[str]) -> dict[str, _Row]:
+    """Return the messages' rows by id, except those of dead letters."""
+    found: dict[str, _Row] = {}
     for using in get_outbox_databases(queue):
-        from groupqueue.outbox import queries  # noqa: PLC0415 - needs the outbox app
+        if missing_ids := set(message_ids) - found.keys():
+            with translate_errors(using):
+                found |= _read_rows(queue, using, missing_ids)
+    return found
 
-        with translate_errors(using):
-            rows = queries.find(using, [message_id], "id, envelope, queue, refused")
-            for key, data, queue_name, rejection in rows:
-                if queue_name == queries.get_stored_name(queue):
-                    envelope = queries.deserialize(bytes(data))
-                    return _Row(envelope, using, outbox_key=key, is_rejected=bool(rejection))
-            kept = find_unfinished(queue, message_id, [using])
-        if kept and not kept.is_dead:
-            return _Row(kept.envelope, using)
-    return None
+
+def _read_rows(queue: str, using: str, message_ids: set[str]) -> dict[str, _Row]:
+    from groupqueue.outbox import queries  # noqa: PLC0415 - needs the outbox app
+    from groupqueue.outbox.durable.rows import KeptRows  # noqa: PLC0415 - likewise
+
+    found = {}
+    database = queries.read_database_name(using)
+    # Rows move from the outbox table to the kept rows, so the opposite order could miss one.
+    pending = queries.find(using, message_ids, "id, envelope, queue, refused")
+    for key, data, queue_name, rejection in pending:
+        if queue_name == queries.get_stored_name(queue):
+            envelope = queries.deserialize(bytes(data))
+            found[envelope.id] = _Row(
+                envelope, using, database, outbox_key=key, is_rejected=bool(rejection)
+            )
+    missing_ids = message_ids - found.keys()
+    if missing_ids and conf.get_config(queue).durable:
+        kept = KeptRows(queue, using)
+        for data, queue_key, is_live in kept.find(missing_ids, "envelope, queue_key, dead IS NULL"):
+            if queue_key == kept.queue_key and is_live:
+                envelope = queries.deserialize(bytes(data))
+                found[envelope.id] = _Row(envelope, using, database)
+    return found
 
 
 def _is_recorded(queue: str, request: Cancellation) -> bool:
@@ -268,12 +341,8 @@ def _is_recorded(queue: str, request: Cancellation) -> bool:
 
 
 def _build_row_request(queue: str, row: _Row) -> Cancellation:
-    from groupqueue.outbox import queries  # noqa: PLC0415 - needs the outbox app
-
     source = "durable" if conf.get_config(queue).durable else "outbox"
-    with translate_errors(row.using):
-        database = queries.read_database_name(row.using)
-    return _build_envelope_request(queue, row.envelope, source=source, database=database)
+    return _build_envelope_request(queue, row.envelope, source=source, database=row.database)
 
 
 def _build_envelope_request(
@@ -314,7 +383,7 @@ def _build_stored_request(
     elif group:
         retention_ms = _read_retention_ms(queue, message_id, group)
     coalesces = record is not None and _coalesces(queue.name, message_id, body)
-    dedup_ms = round(conf.get_config(queue.name).dedup_window * 1000)
+    dedup_ms = _get_dedup_window_ms(queue.name)
     return Cancellation(
         group, message_id, retention_ms, body=body, may_be_merged=coalesces, dedup_ms=dedup_ms
     )
@@ -338,6 +407,16 @@ def _get_retention_ms(queue: str, message_id: str, body: bytes) -> int | None:
     """Return how long a task's result is kept, or None if the message isn't a task."""
     content = decode_body(message_id, 0, body, conf.get_config(queue).codec)
     return conf.get_result_ms(content.topic, content.payload)
+
+
+def _get_dedup_window_ms(queue: str) -> int:
+    return round(conf.get_config(queue).dedup_window * 1000)
+
+
+def _delete_copies(queue: str, target: _Target) -> None:
+    transactions.discard_unsent(queue, target.request.id)
+    if target.row:
+        _delete_row(target.row, is_uncommitted=target.is_unsent)
 
 
 def _delete_row(row: _Row, *, is_uncommitted: bool) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import datetime
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from unittest import mock
 
@@ -19,7 +20,7 @@ from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.inbox import queries as inbox_queries
 from groupqueue.outbox.inbox import removals
 from groupqueue.outbox.inbox.pruning import InboxPruner
-from groupqueue.outbox.models import InboxRecord
+from groupqueue.outbox.models import InboxRecord, KeptMessage
 from groupqueue.outbox.queries import get_group_key
 from groupqueue.outbox.senders.sent_rows import SentRowKeeper
 from groupqueue.queues import cancellation, inbox_cancellation
@@ -28,15 +29,24 @@ from groupqueue.tasks import acancel, cancel, task
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.execution import executor
+from support.servers import wait_until
 from tests.durable.conftest import (
     ALL_DATABASES,
     ALL_SERVERS,
+    ON_POSTGRESQL,
     Configure,
     Snapshots,
     count_rows,
     relay,
 )
-from tests.durable.sql_helpers import before_statement, in_other_thread, run, sqlite_locked
+from tests.durable.sql_helpers import (
+    before_statement,
+    connected_with,
+    in_other_thread,
+    other_session,
+    run,
+    sqlite_locked,
+)
 from tests.durable.task_handlers import _task_handlers  # noqa: F401 - a fixture
 from tests.management.conftest import run_cli
 from tests.shards.conftest import group_in_shard
@@ -291,6 +301,61 @@ def test_call_that_commits_during_the_cancellation_wins(snapshots: Snapshots) ->
         assert not cancel(result)
 
     assert read_notes() == [1]
+
+
+@ON_POSTGRESQL
+@pytest.mark.parametrize("level", ["REPEATABLE_READ", "SERIALIZABLE"])
+@pytest.mark.parametrize(("job", "ending"), [(book, "cancelled"), (merging_book, "withdrawn")])
+def test_simultaneous_cancellations_succeed_at_any_isolation_level(
+    job: Any, ending: str, level: str
+) -> None:
+    def cancel_first() -> None:
+        assert in_other_thread(lambda: cancel(result))
+
+    result = job.enqueue(1)
+
+    with (
+        connected_with(isolation_level=connection.Database.IsolationLevel[level]),
+        before_statement(ending, cancel_first),
+    ):
+        assert cancel(result)
+
+    assert drain() == []
+
+
+@ON_POSTGRESQL
+def test_row_can_be_deleted_twice_if_the_servers_default_is_repeatable_read(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def cancel_in_new_session() -> bool:
+        run("SET default_transaction_isolation = 'repeatable read'")
+        return cancel(result)
+
+    monkeypatch.setattr("groupqueue.outbox.failures.BATCH_TIMEOUT_SECONDS", None)
+    result = book.enqueue(1)
+    relay()
+    blocked = "SELECT 1 FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
+
+    with ThreadPoolExecutor(1) as pool, other_session() as other:
+        other.execute(f"BEGIN; DELETE FROM {KeptMessage._meta.db_table}")
+        outcome = pool.submit(in_other_thread, cancel_in_new_session)
+        wait_until(lambda: run(f"{blocked} AND datname = current_database()"), "the second DELETE")
+        other.execute("COMMIT")
+
+    assert outcome.result()
+    assert drain() == []
+
+
+@pytest.mark.parametrize("mode", ["IMMEDIATE", "EXCLUSIVE"])
+@pytest.mark.parametrize("job", [book, merging_book], ids=["once", "coalesce"])
+def test_locked_sqlite_raises_the_documented_error(job: Any, mode: str) -> None:
+    result = job.enqueue(1)
+
+    with sqlite_locked(mode), pytest.raises(ServerUnavailable, match="locked"):
+        cancel(result)
+
+    assert cancel(result)
+    assert drain() == []
 
 
 # The caller's transaction

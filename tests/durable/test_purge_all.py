@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 
 from groupqueue import get_queue, publish
-from groupqueue.actions import purging
 from groupqueue.core.calls import Settlement
 from groupqueue.exceptions import ServerUnavailable, TaskCancelled
 from groupqueue.outbox import queries
@@ -286,18 +285,18 @@ def test_unavailable_database_changes_nothing() -> None:
 @pytest.mark.parametrize(("error", "code"), [(KeyboardInterrupt(), 1), (ServerUnavailable("x"), 3)])
 @pytest.mark.parametrize("is_lost", [False, True])
 def test_interrupted_purge_leaves_no_gap(snapshots, monkeypatch, error, code, is_lost) -> None:
-    def cancel(queue: Any, message_id: str, *args: Any, **kwargs: Any) -> Any:
-        if message_id == ids[1]:
+    def fail(call: Any) -> Any:
+        if call.script == "cancel_message" and ids[1] in call.arguments:
             raise error
-        return cancel_message(queue, message_id, *args, **kwargs)
+        return perform(call)
 
     ids = publish_range(3)
     relay()
     publish("t", 3, group="group")
     if is_lost:
         snapshots.flush()
-    cancel_message = purging.cancel_message
-    monkeypatch.setattr(purging, "cancel_message", cancel)
+    perform = get_transport().perform
+    monkeypatch.setattr(get_transport(), "perform", fail)
 
     assert run_cli("purge", "--all", "--yes").code == code
 
