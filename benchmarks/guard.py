@@ -18,6 +18,7 @@ from benchmarks.metrics import BODY, VISIBILITY_SECONDS, drain
 from benchmarks.server import Meter, Server, running_server
 from benchmarks.startup import count_modules
 from benchmarks.workloads.costs import COUNTED_WORKLOADS, count_costs
+from benchmarks.workloads.repair_costs import count_repair_costs
 from benchmarks.workloads.servers import running_database
 from benchmarks.workloads.task_costs import COUNTED_TASKS, count_task_costs, measure_task_memory
 from groupqueue.core.messages import Envelope, EnvelopeOptions
@@ -32,6 +33,7 @@ WAL_TOLERANCE = 0.15
 # Memory also depends on the server's version, and on the paths in a traceback.
 MEMORY_TOLERANCE = 0.1
 TASK_MEMORY = "task_memory"
+REPAIRS = "repairs"
 MODULES = "modules"
 GROUPS = 200
 MESSAGES = 1600
@@ -95,7 +97,7 @@ def compare(baseline: Mapping[str, Any], current: Mapping[str, Any]) -> tuple[li
 def needs_database(name: str) -> bool:
     if name in COUNTED_WORKLOADS:
         return COUNTED_WORKLOADS[name].workload.uses_database
-    return name == TASK_MEMORY or name in COUNTED_TASKS
+    return name in (TASK_MEMORY, REPAIRS) or name in COUNTED_TASKS
 
 
 def can_count(name: str) -> bool:
@@ -119,6 +121,8 @@ def count(names: Sequence[str]) -> Costs:
                 costs[name] = count_modules(server)
             elif database and name == TASK_MEMORY:
                 costs[name] = measure_task_memory(server, database)
+            elif database and name == REPAIRS:
+                costs[name] = count_repair_costs(server, database)
             elif database and name in COUNTED_TASKS:
                 costs[name] = count_task_costs(COUNTED_TASKS[name], server, database)
             else:
@@ -228,7 +232,7 @@ OPERATIONS: dict[str, tuple[Work, Work]] = {
     "claim_then_ack": (_filled, _claims_and_acks),
     "claim_then_nack": (_filled, _claims_and_nacks),
 }
-NAMES = (*OPERATIONS, *COUNTED_WORKLOADS, *COUNTED_TASKS, TASK_MEMORY, MODULES)
+NAMES = (*OPERATIONS, *COUNTED_WORKLOADS, *COUNTED_TASKS, TASK_MEMORY, REPAIRS, MODULES)
 
 
 if __name__ == "__main__":
