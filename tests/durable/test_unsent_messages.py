@@ -162,7 +162,7 @@ def test_lost_message_that_cannot_be_restored_first_raises(snapshots, monkeypatc
     message_id = publish("t", 0, group="group", delay="1h")
     snapshots.flush()
     # As during resharding, when a group has no fixed shard.
-    monkeypatch.setattr(recorded_actions._MessageAction, "_find_group", lambda *_: None)
+    monkeypatch.setattr(recorded_actions._MessageAction, "_find_groups", lambda *_: {})
 
     assert_all_raise(message_id)
 
