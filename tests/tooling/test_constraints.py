@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import functools
+import re
 import tomllib
 from collections.abc import Iterable
+from importlib import metadata
 from pathlib import Path
 
 import pytest
@@ -20,9 +23,14 @@ PYTHON_VERSIONS = [
     if classifier.startswith("Programming Language :: Python :: 3.")
 ]
 SYSTEMS = {
-    "Linux": {"sys_platform": "linux", "platform_machine": "x86_64"},
-    "Intel Mac": {"sys_platform": "darwin", "platform_machine": "x86_64"},
-    "Windows": {"sys_platform": "win32", "platform_machine": "AMD64"},
+    "Linux": {"sys_platform": "linux", "platform_system": "Linux", "platform_machine": "x86_64"},
+    "Intel Mac": {
+        "sys_platform": "darwin",
+        "platform_system": "Darwin",
+        "platform_machine": "x86_64",
+    },
+    "Mac": {"sys_platform": "darwin", "platform_system": "Darwin", "platform_machine": "arm64"},
+    "Windows": {"sys_platform": "win32", "platform_system": "Windows", "platform_machine": "AMD64"},
 }
 
 
@@ -70,3 +78,47 @@ def test_embedded_extra_only_installs_lupa_from_a_wheel(python: str, *, has_whee
     )
 
     assert ("lupa" in {requirement.name for requirement in requirements}) is has_wheel
+
+
+def find_installed(system: str) -> set[str]:
+    """Return the distributions that `make test` installs on a system, with their dependencies."""
+    [extras] = re.findall(r"'\.\[(.*)\]' --group \$\*", (REPOSITORY / "Makefile").read_text())
+    lines = [f"groupqueue[{extras}]", *PYPROJECT["dependency-groups"]["test"]]
+    pending = [(line, "") for line in lines]
+    seen: set[tuple[str, str]] = set()
+    while pending:
+        line, parent_extra = pending.pop()
+        item = Requirement(line)
+        if item.marker and not item.marker.evaluate(SYSTEMS[system] | {"extra": parent_extra}):
+            continue
+        name = canonicalize_name(item.name)
+        for extra in {"", *item.extras}:
+            if (name, extra) not in seen:
+                seen.add((name, extra))
+                pending += [(dependency, extra) for dependency in read_dependencies(name)]
+    return {name for name, _extra in seen}
+
+
+@functools.cache
+def read_dependencies(name: str) -> list[str]:
+    try:
+        return metadata.requires(name) or []
+    except metadata.PackageNotFoundError:  # It is only installed on another system.
+        return []
+
+
+def test_every_system_gets_the_packages_that_collecting_the_tests_imports() -> None:
+    distributions = metadata.packages_distributions()
+    installed = {system: find_installed(system) for system in SYSTEMS}
+    missing = set()
+    for folder in ("benchmarks", "demo", "groupqueue", "proof", "scripts", "support", "tests"):
+        for path in (REPOSITORY / folder).rglob("*.py"):
+            source = path.read_text(encoding="utf-8")
+            for module in set(re.findall(r"\n(?:from|import) (\w+)", source)):
+                # Other groups' packages are only imported by code that `make test` doesn't collect.
+                names = set(map(canonicalize_name, distributions.get(module, ())))
+                lacking = [system for system in SYSTEMS if not names & installed[system]]
+                if len(lacking) < len(SYSTEMS):
+                    missing |= {f"{path.name} needs {module} on {system}" for system in lacking}
+
+    assert not missing
