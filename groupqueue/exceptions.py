@@ -122,8 +122,9 @@ class DedupConflict(InvalidMessage):
     def __init__(self, dedup_key: str, first_id: str) -> None:
         super().__init__(
             f"dedup key {dedup_key!r} was already used by message {first_id} with different content"
-            " or a different group; nothing was stored. Pass dedup_by='key', or set DEDUP_BY to"
-            " 'key', to treat such a message as a duplicate"
+            " or a different group; nothing was stored. All tasks, topics and groups of a queue"
+            " share their keys, so give each its own. For an event that is repeated with changes,"
+            " see docs/how-to/publishing.md#deduplicating-messages"
         )
         self.dedup_key = dedup_key
         self.first_id = first_id

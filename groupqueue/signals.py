@@ -199,8 +199,23 @@ def published_signal_arguments(
 
 
 def send_expired(queue: str, expired: Iterable[RemovedMessage]) -> None:
-    """Send `message_expired` for each message that a fetch dropped."""
+    """Send `message_expired` for each message that a fetch dropped, and log any last error."""
     for message in expired:
+        if message.error:
+            log.warning(
+                "Message %s failed and then expired, so group %r in queue %r continues without it."
+                " Last error: %r",
+                message.id,
+                message.group,
+                queue,
+                message.error,
+                extra={
+                    "action": "expired_after_failure",
+                    "queue": queue,
+                    "group": message.group,
+                    "message_id": message.id,
+                },
+            )
         send(message_expired, None, message_id=message.id, group=message.group, queue=queue)
 
 

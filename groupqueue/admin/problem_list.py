@@ -76,8 +76,13 @@ def _get_hints() -> dict[str, str]:
         "timed-out": _("The group's page shows where it hung. Fix that, or raise its timeout."),
         "schedule-failed": _("Fix the cause, then choose “Redrive” or “Delete” on its page."),
         "outbox-refused": _(
-            "To run them, choose “Retry” on the Outbox page once their keys have expired. If they"
-            " only repeat an event with changed content, choose “Delete”, and set DEDUP_BY to 'key'"
-            " to ignore future repeats."
+            "Their groups continue without them. To run them, choose “Retry” on the Outbox page"
+            " once their keys have expired, and give each task and group its own keys. If they only"
+            " repeat an event with changed content, choose “Delete”."
+        ),
+        # The problem's own hint can quote an error, which SHOW_ERRORS may hide.
+        "expired": _(
+            "Errors shows those that had failed first. For a deadline that halts the group, use"
+            " retry_for. If they never started, raise expires_in or add workers."
         ),
     }

@@ -71,6 +71,8 @@ class TaskRecord(NamedTuple):
     """When the task was cancelled, if that was during a lease and it hasn't failed since."""
     rejection: str = ""
     """Why the queue rejected the task's outbox row, if that is why it has failed."""
+    displaced_by: str = ""
+    """The id of another task's call that had its dedup key, if that is why it has failed."""
 
     def events_with_state(self, state: TaskState) -> list[TaskEvent]:
         """Return the transitions into the given state."""
@@ -96,6 +98,7 @@ def decode_record(
         error.decode(errors="replace") if location == "halted" else "",
         is_missing=location == "gone",
         is_interrupted=location == "interrupted",
+        displaced_by=error.decode(errors="replace") if location == "displaced" else "",
     )
 
 
@@ -117,6 +120,6 @@ def _derive_state(events: Sequence[TaskEvent], location: str, token: int) -> Tas
         is_from_current_lease = latest.token == token
         if was_just_written or is_from_current_lease or latest.state == "SUCCESSFUL":
             return latest.state
-    if location in ("halted", "gone", "cancelled", "interrupted"):
+    if location in ("halted", "gone", "cancelled", "interrupted", "displaced"):
         return "FAILED"
     return "READY"

@@ -6,15 +6,15 @@ import contextlib
 import os
 import sys
 from collections import defaultdict
-from collections.abc import Collection, Mapping
-from typing import Any
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
 
 from django.core import checks
 
 from groupqueue import conf, registry
 from groupqueue.checks import TAG, get_retry_warnings
 from groupqueue.core.validators import reject_unknown_keys
-from groupqueue.exceptions import ConfigurationError, HandlerError, UnknownTask
+from groupqueue.exceptions import ConfigurationError, GroupQueueError, HandlerError, UnknownTask
 from groupqueue.registry import tasks as task_registry
 from groupqueue.registry.discovery import may_import
 from groupqueue.tasks.coalescing import validate_coalescing
@@ -22,16 +22,29 @@ from groupqueue.tasks.compat import InvalidTask
 from groupqueue.tasks.concurrency import validate_concurrency
 from groupqueue.tasks.loading import load_task
 from groupqueue.tasks.name_rules import validate_rules
+from groupqueue.tasks.name_templates import get_shape
 from groupqueue.tasks.options import (
     OPTIONS,
     apply_settings,
     find_time_limited_tasks,
     get_options,
     has_time_limit,
+    lets_group_continue,
     parse_handler_options,
     validate_options,
 )
+from groupqueue.tasks.routing import resolve_queue
 from groupqueue.tasks.schedules import find_schedules
+
+MAX_NAMED_TASKS = 5
+
+
+class _Step(NamedTuple):
+    """A declared task, after TASK_OPTIONS has been applied."""
+
+    path: str
+    queue: conf.QueueConfig
+    options: Mapping[str, Any]
 
 
 @checks.register(TAG)
@@ -113,6 +126,109 @@ def check_task_modules(**_kwargs: Any) -> list[checks.CheckMessage]:
         for file, names in names_by_file.items()
         if len(names) > 1
     ]
+
+
+@checks.register(TAG)
+def check_task_steps(**_kwargs: Any) -> list[checks.CheckMessage]:
+    """Check for options with which a step doesn't run, or isn't waited for (W021 to W023)."""
+    messages: list[checks.CheckMessage] = []
+    if not may_import():
+        return messages
+    registry.discover()
+    by_group = defaultdict(list)
+    by_key = defaultdict(list)
+    for step in _find_steps():
+        group = _identify_group(step.options.get("group"))
+        if group:
+            by_group[group].append(step)
+        if key := _identify_rule(step.options.get("dedup_key")):
+            scope = group if step.queue.shards.setting > 1 else None  # Where keys are compared.
+            by_key[step.queue.name, scope, key].append(step)
+    for steps in by_group.values():
+        messages += _check_queues(steps)
+        messages += _check_expiry(steps)
+    return messages + [_describe_shared_key(steps) for steps in by_key.values() if len(steps) > 1]
+
+
+def _find_steps() -> Iterator[_Step]:
+    for path in sorted(task_registry.get_paths()):
+        try:
+            task = load_task(path)
+            options = get_options(task, task.backend)
+            validate_rules(options)
+            queue = conf.get_config(resolve_queue(task, options).queue_name)
+        except (GroupQueueError, InvalidTask):  # Another check or enqueue() reports this.
+            continue
+        yield _Step(path, queue, options)
+
+
+def _identify_rule(rule: object) -> object:
+    """Return a value that is equal for rules that give the same names, or None without a rule."""
+    if isinstance(rule, str):
+        return get_shape(rule)
+    return None if rule is None else id(rule)  # A function is only known to agree with itself.
+
+
+def _identify_group(rule: object) -> object:
+    # Without a word, as in "{order}" and "{user}", only the fields say what a group stands for.
+    if isinstance(rule, str) and not any(map(str.isalnum, get_shape(rule))):
+        return rule
+    return _identify_rule(rule)
+
+
+def _check_queues(steps: Sequence[_Step]) -> Iterator[checks.CheckMessage]:
+    by_queue = defaultdict(list)
+    for step in steps:
+        by_queue[step.queue.name].append(step)
+    if len(by_queue) > 1:
+        places = [f"{_name_tasks(tasks)} on {queue!r}" for queue, tasks in by_queue.items()]
+        yield checks.Warning(
+            f"Tasks with {_describe_option(steps[0], 'group')} use different queues, so they don't"
+            f" wait for each other, even if one fails: {'; '.join(places)}",
+            hint="Give them the same queue_name, also in TASK_OPTIONS. A step can then enqueue a"
+            " task without that group on the other queue. If they are independent, rename one"
+            " group.",
+            id=f"{TAG}.W021",
+        )
+
+
+def _check_expiry(steps: Sequence[_Step]) -> Iterator[checks.CheckMessage]:
+    for step in steps:
+        if "expires_in" not in step.options or lets_group_continue(step.queue.name, step.options):
+            continue
+        if others := [other for other in steps if other is not step]:
+            yield checks.Warning(
+                f"{step.path} has expires_in, and shares {_describe_option(step, 'group')} with"
+                f" {_name_tasks(others)}. If it expires, even after failed attempts, later steps"
+                " run without it",
+                hint="For a deadline that halts the group, use retry_for instead. If no step"
+                " depends on this task, add on_exhausted='dead_letter'.",
+                id=f"{TAG}.W023",
+            )
+
+
+def _describe_shared_key(steps: Sequence[_Step]) -> checks.CheckMessage:
+    name = steps[0].path.rpartition(".")[2]
+    rule = steps[0].options["dedup_key"]
+    example = f", as in dedup_key={f'{name}-{rule}'!r}" if isinstance(rule, str) else ""
+    return checks.Warning(
+        f"The tasks {_name_tasks(steps)} share {_describe_option(steps[0], 'dedup_key')}. If one"
+        " has used a key, another's call with that key never runs, and its group continues"
+        " without it",
+        hint=f"Start each key with its task's name{example}.",
+        id=f"{TAG}.W022",
+    )
+
+
+def _describe_option(step: _Step, option: str) -> str:
+    rule = step.options[option]
+    return f"{option}={rule!r}" if isinstance(rule, str) else f"one {option} function"
+
+
+def _name_tasks(steps: Sequence[_Step]) -> str:
+    names = ", ".join(step.path for step in steps[:MAX_NAMED_TASKS])
+    omitted = len(steps) - MAX_NAMED_TASKS
+    return f"{names} and {omitted} more" if omitted > 0 else names
 
 
 def _check_limits(name: str, queue: str, options: Mapping[str, Any]) -> list[checks.CheckMessage]:

@@ -31,7 +31,7 @@ from groupqueue.tasks import compat, production_values
 from groupqueue.tasks.arguments import encode_arguments
 from groupqueue.tasks.backport_interop import log_as_expected
 from groupqueue.tasks.compat import Task, TaskContext, TaskResult, TaskResultStatus
-from groupqueue.tasks.enqueue_warnings import warn_about_signature
+from groupqueue.tasks.enqueue_warnings import warn_about_literals, warn_about_signature
 from groupqueue.tasks.lazy_values import LAZY_TYPES, check_has_run
 from groupqueue.tasks.options import get_once_database, get_options, parse_handler_options
 from groupqueue.tasks.routing import resolve_group, resolve_queue
@@ -248,6 +248,7 @@ def resolve_call(
     task = resolve_queue(task, options)
     task, _group = resolve_group(task, args, kwargs, options)
     warn_about_signature(task, args, kwargs)
+    warn_about_literals(task, options)
     return task, arguments
 
 

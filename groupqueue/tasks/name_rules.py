@@ -50,7 +50,7 @@ def apply_rule(
         return rule.name
     if callable(rule):
         return rule(*args, **kwargs)
-    return fill_template(rule, _get_template_values(task, args, kwargs))
+    return fill_template(rule, get_template_values(task, args, kwargs))
 
 
 def validate_rules(options: Mapping[str, Any], task: Task[..., Any] | None = None) -> None:
@@ -75,7 +75,7 @@ def to_plain_string(value: Any) -> Any:
     return value
 
 
-def _get_template_values(
+def get_template_values(
     task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Return a call's arguments by parameter name, including the defaults."""

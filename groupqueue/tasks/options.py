@@ -146,6 +146,12 @@ def has_own_concurrency(task: Task[..., Any], alias: str) -> bool:
     return getattr(task, "concurrency", None) is not None
 
 
+def lets_group_continue(queue: str, options: Mapping[str, Any]) -> bool:
+    """Return whether the project has chosen that a task's group continues if it fails for good."""
+    on_exhausted = options.get("on_exhausted") or conf.get_config(queue).policy.on_exhausted
+    return on_exhausted == "dead_letter"
+
+
 def validate_options(where: str, options: Mapping[str, Any]) -> None:
     """Raise InvalidTask if an option is invalid, apart from those that select the group."""
     try:

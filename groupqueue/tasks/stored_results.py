@@ -39,6 +39,10 @@ NEW_RECORD = TaskRecord("READY", group="", body=b"", entries=())
 _MESSAGE_REMOVED = (
     "the task's message expired, was dead-lettered or was deleted before the task finished"
 )
+_DISPLACED = (
+    "the call was dropped because message %s, a call of another task, had the same dedup key. Start"
+    " each key with its task's name"
+)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -176,6 +180,8 @@ def _get_errors(record: TaskRecord, codec: Codec) -> list[TaskError]:
             errors.append(serialize_error(TaskCancelled()))
     elif record.rejection:  # The queue has rejected the task's outbox row.
         errors.append(_build_error(DedupConflict, record.rejection))
+    elif record.displaced_by:
+        errors.append(_build_error(DedupConflict, _DISPLACED % record.displaced_by))
     elif record.state == "FAILED" and not has_final_error:  # The message is halted or gone.
         errors.append(_build_error(GroupQueueError, record.error or _MESSAGE_REMOVED))
     return list(map(to_task_error, errors))

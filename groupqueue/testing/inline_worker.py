@@ -35,6 +35,7 @@ from groupqueue.handlers import exits
 from groupqueue.queues import get_queue
 from groupqueue.registry import discover
 from groupqueue.testing import simulated_commits
+from groupqueue.testing.rejections import take_rejections
 from groupqueue.transport.connections import get_transport
 from groupqueue.transport.flows import perform_flow
 from groupqueue.worker import tasks
@@ -67,11 +68,12 @@ class Failure:
         message_id: Id of the message.
         group: Name of the group.
         topic: Topic of the message, or an empty string if it cannot be decoded.
-        attempt: The attempt number, starting at 1.
+        attempt: The attempt number, starting at 1, or 0 for a rejected message.
         error: The handler's exception, or the reason why no handler was called.
         outcome: How the message was settled. "release" means that it was snoozed or has no
             handler, "decline" that it raised an expected error, and "lost" that its lease ended
-            before it was settled.
+            before it was settled. "rejected" means that it was never delivered, because a
+            different message had its dedup key.
         parked_seconds: How long the group is parked if the outcome is "retry" or "release",
             otherwise None.
     """
@@ -81,7 +83,9 @@ class Failure:
     topic: str
     attempt: int
     error: BaseException
-    outcome: Literal["retry", "halt", "dead", "dead_group", "release", "decline", "lost"]
+    outcome: Literal[
+        "retry", "halt", "dead", "dead_group", "release", "decline", "lost", "rejected"
+    ]
     parked_seconds: float | None
 
 
@@ -93,7 +97,7 @@ class RunResult:
     processed: int
     """The number of messages handled successfully."""
     failures: tuple[Failure, ...]
-    """The unsuccessful deliveries, in order."""
+    """The unsuccessful deliveries, in order, followed by any rejected messages."""
 
     @property
     def failed(self) -> int:
@@ -147,8 +151,8 @@ def run_until_empty(
         advance_parked: Fast-forward through retry delays, `delay`, `eta` and rate limits. By
             default, messages that are not due stay in the queue.
         raise_errors: Re-raise a handler's exception after its message is settled. `Retry`,
-            `Reject`, `Snooze` and expected errors are never re-raised. Pass False to continue and
-            collect all failures in the result.
+            `Reject`, `Snooze`, expected errors and dedup conflicts of the outbox are never
+            re-raised. Pass False to continue and collect all failures in the result.
 
     Returns:
         The number of handled messages, and the failures.
@@ -164,6 +168,7 @@ def run_until_empty(
     simulated_commits.send_pending()
     while worker.deliver_next() or (advance_parked and worker.advance_and_deliver()):
         continue
+    worker.record_rejections()
     return worker.result()
 
 
@@ -210,6 +215,12 @@ class _InlineWorker:
 
     def result(self) -> RunResult:
         return RunResult(processed=self._processed, failures=tuple(self._failures))
+
+    def record_rejections(self) -> None:
+        self._failures += (
+            Failure(**rejection._asdict(), attempt=0, outcome="rejected", parked_seconds=None)
+            for rejection in take_rejections(self._config.name)
+        )
 
     def deliver_next(self) -> bool:
         """Claim, handle and settle a message or batch. Return False if nothing is due."""

@@ -49,16 +49,24 @@ def flush_outbox(queue: str) -> int:
     Return the number of rows sent. A durable queue's finished rows are deleted, as by a worker.
     """
     sent = 0
-    for using in get_outbox_databases(queue):
+    for using in get_committed_outboxes(queue):
         from groupqueue.outbox import queries  # noqa: PLC0415 - optional app
         from groupqueue.outbox.senders.backlog import BacklogSender  # noqa: PLC0415 - optional app
 
-        if _only_testcase_is_open(connections[using]) and _is_allowed(connections[using]):
-            queries.track_test_rows(using, queue)  # A `once` handler may have written some.
-            sent += BacklogSender(queue, using, get_transport(queue)).send_all(math.inf)
-            if get_config(queue).durable:
-                _apply_journals(queue, using)
+        queries.track_test_rows(using, queue)  # A `once` handler may have written some.
+        sent += BacklogSender(queue, using, get_transport(queue)).send_all(math.inf)
+        if get_config(queue).durable:
+            _apply_journals(queue, using)
     return sent
+
+
+def get_committed_outboxes(queue: str) -> list[str]:
+    """Return the outbox databases that the test may query, and whose rows count as committed."""
+    return [
+        using
+        for using in get_outbox_databases(queue)
+        if _only_testcase_is_open(connections[using]) and _is_allowed(connections[using])
+    ]
 
 
 def _apply_journals(queue: str, using: str) -> None:

@@ -18,6 +18,17 @@ GUIDES = [
     and any(Path(block.path or "").match("test_*.py") for block in blocks(page.read_text()))
 ]
 EXAMPLES = Path(__file__).parent / "examples"
+NO_WARNINGS = """
+import pytest
+from groupqueue.tasks.checks import check_task_steps
+
+@pytest.fixture(autouse=True)
+def assert_no_warnings(caplog):
+    yield
+    actions = [getattr(record, "action", "") for record in caplog.get_records("call")]
+    assert not [action for action in actions if action.startswith("task_")]
+    assert not check_task_steps()
+"""
 FINAL_TIMEOUT = """# shop/tasks.py
 from groupqueue import HandlerTimeout
 from groupqueue.tasks import task
@@ -101,7 +112,7 @@ def test_recipe_examples_pass(project: Project):
     for app in apps:
         (project.directory / app / "__init__.py").touch()
     tests = (EXAMPLES / "recipes.py").read_text()
-    (project.directory / "test_recipes.py").write_text(tests)
+    (project.directory / "test_recipes.py").write_text(tests + NO_WARNINGS)
 
     assert [app for app in apps if f"from {app}." not in tests] == ["parcels"]
     assert project.run_tests() >= tests.count("def test_")

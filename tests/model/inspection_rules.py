@@ -21,7 +21,7 @@ T = TypeVar("T")
 INSPECTIONS = (
     *("peek", "explain", "message_status", "list_scheduled", "letters", "audit_log", "jobs"),
     *("held", "survey", "inspect", "integrity", "repair", "errors", "trend", "find", "rank"),
-    *("scan_ids", "scan_messages", "lookup", "sample", "running", "late", "leased"),
+    *("scan_ids", "scan_messages", "lookup", "sample", "running", "late", "leased", "expired"),
 )
 
 
@@ -61,6 +61,11 @@ class InspectionRules(BaseRules):
             assert 0 <= arrivals < len(group.messages)
             assert get_message_id(tail) == group.messages[-1].id
             assert not head or get_message_id(head) == group.head.id
+
+    def _check_expired(self, _name: str, _page_size: int) -> None:
+        _now_ms, fields = self.transport.perform(calls.inspection.expired(self.prefix, list))
+        stored = self.redis.hgetall(f"{self.prefix}:work:expired")
+        assert dict(zip(fields[::2], fields[1::2], strict=True)) == stored
 
     def _check_leased(self, name: str, _: int) -> None:
         [rows] = self.transport.perform(calls.inspection.leased(self.prefix, [name]))

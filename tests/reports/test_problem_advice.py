@@ -82,8 +82,8 @@ def test_repeated_webhook_with_a_changed_field(settings: Any, admin_client: Clie
     receive = shop.note.using(dedup_key="evt-9")
     original = receive.enqueue(1)
     receive.enqueue(2)
-    assert "DEDUP_BY to 'key'" in read_problems()["outbox-refused"]["hint"]
-    assert "DEDUP_BY" in admin_client.get(dashboard).content.decode()
+    assert "DEDUP_BY" not in read_problems()["outbox-refused"]["hint"]
+    assert "its own keys" in admin_client.get(dashboard).content.decode()
 
     configure_queue(settings, DEDUP_BY="key")
     with pytest.raises(AssertionError, match="rejected by the queue: 1"):

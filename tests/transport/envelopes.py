@@ -165,7 +165,7 @@ def stat(shard: Shard, name: str) -> int:
 
 def leftover_keys(shard: Shard) -> set[str]:
     """Return the keys that are neither permanent nor set to expire."""
-    prefixes = ("publisher:", "stats:", "deep", "receipt:", "watched", "streak:")
+    prefixes = ("publisher:", "stats:", "deep", "receipt:", "watched", "streak:", "work:")
     expiring = {name for name in shard.names() if name.startswith(prefixes)}
     for name in expiring:  # A subgroup's name isn't UTF-8.
         assert shard.redis.pttl(shard.named(name).encode(errors="surrogateescape")) > 0

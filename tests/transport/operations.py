@@ -309,6 +309,7 @@ OPERATIONS: dict[str, Prepare] = {
         lambda prefix: calls.history.read_history(prefix, 1, until_us=1, text=b"", max_bytes=1)
     ),
     "read_bodies": _script_call(lambda prefix: calls.history.read_bodies(prefix, ["0" * 32])),
+    "expired": _script_call(lambda prefix: calls.inspection.expired(prefix, list)),
     "late": _script_call(lambda prefix: calls.inspection.late(prefix, 0)),
     "sample": _script_call(lambda prefix: calls.inspection.sample(prefix, 20)),
     "move_history": _script_call(

@@ -430,6 +430,7 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         },
         [],
     ),
+    "expired": (calls.inspection.expired("prefix", list), {}, []),
     "late": (
         calls.inspection.late("prefix", 60, "groups", groups=[b"a"]),
         {"age_ms": 60, "part": "groups", "cursor": b"0"},
@@ -896,6 +897,7 @@ def test_only_scripts_that_add_messages_are_rejected_when_redis_is_out_of_memory
             "locate",
             "lookup",
             "late",
+            "expired",
             "sample",
             "scan_messages",
             "move_status",
@@ -972,6 +974,7 @@ def test_scripts_use_only_commands_with_bounded_cost():
     assert not any(re.search(r'"LRANGE".*, -1', lua_files.read_code(part)) for part in ranges)
     assert senders["HSCAN"] <= {
         "@count_runnable",
+        "expired",
         "read_controls",
         "scan_messages",
         "scan_kept",

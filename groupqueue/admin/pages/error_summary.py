@@ -44,6 +44,7 @@ from groupqueue.core.inspection.error_summary import (
     read_error_groups,
     read_errors,
 )
+from groupqueue.core.inspection.expired_failures import read_expired_failures
 from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.inspection.snapshot import GroupView, read_groups
 from groupqueue.exceptions import ServerUnavailable
@@ -99,9 +100,10 @@ def get_blocks(context: PageContext) -> list[Block]:
     table = errors_table(page, selection, undone, context)
     groups = paginate(table, context, "errors", size=PAGE_SIZE, total=page.total)
     dead = summary_table(summary, context)
+    expired = list(_expired_tables(selection, context))
     if dead.rows and not groups.rows:
-        return [*blocks, dead, groups]
-    return [*blocks, groups, dead]
+        return [*blocks, dead, *expired, groups]
+    return [*blocks, groups, *expired, dead]
 
 
 def errors_table(
@@ -261,3 +263,35 @@ def _resume_buttons(
         },
         is_safe=True,
     )
+
+
+def _expired_tables(selection: HaltFilter, context: PageContext) -> Iterator[Table]:
+    """Yield a table of the messages that failed and then expired, if there are any."""
+    queue = context.queue
+    flow = read_expired_failures(
+        queue.shards, queue.skipped, topic=selection.topic, error=selection.error
+    )
+    rows = [
+        Row(
+            header=formatting.long_text(failure.error),
+            cells=(
+                context.topic_cell(failure.name),
+                context.group_cell(failure.group),
+                context.message_cell(failure.id, failure.group),
+                formatting.ago(failure.expired_at),
+            ),
+        )
+        for failure in queue.run(flow)
+    ]
+    if rows:
+        labels = (_("Last error"), _("Task or topic"), _("Group"), _("Message"))
+        yield Table(
+            id="expired",
+            caption=_("Failed and then expired"),
+            columns=(*map(Column, labels), numeric(_("Expired"))),
+            rows=rows,
+            note=_(
+                "Their groups continued without them. This is the latest of each task or topic in"
+                " the last hour."
+            ),
+        )

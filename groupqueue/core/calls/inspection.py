@@ -175,6 +175,11 @@ def late(
     return ScriptCall("late", prefix, arguments, LatePage._make, repeatable=True)
 
 
+def expired(prefix: str, decode: Callable[[Reply], T]) -> ScriptCall[T]:
+    """Read the latest message of each topic or task that failed and then expired."""
+    return ScriptCall("expired", prefix, (), decode, repeatable=True)
+
+
 def held(prefix: str, cursor: str, limit: int, decode: Callable[[Reply], T]) -> ScriptCall[T]:
     """Read a page of paused and halted groups."""
     arguments = (cursor, validate_limit(limit, MAX_GROUPS_LISTED_PER_CALL))

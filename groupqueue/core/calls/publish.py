@@ -33,6 +33,17 @@ Duplicates = dict[int, str]
 """Maps the index of each duplicate in a call to the id of the original message."""
 
 
+class OtherTaskId(str):
+    """A value of `Duplicates` whose message is a call of another task than the duplicate."""
+
+
+class OtherGroupId(str):
+    """A value of `Duplicates` whose message is a call of the same task, but in another group."""
+
+
+_ID_CLASSES = {"task": OtherTaskId, "group": OtherGroupId}
+
+
 def publish(
     prefix: str,
     envelopes: Sequence[Envelope],
@@ -342,7 +353,8 @@ def _decode_relay_result(reply: Reply) -> RelayResult:
 
 
 def _decode_duplicates(pairs: Reply) -> Duplicates:
-    duplicates = zip(pairs[::2], pairs[1::2], strict=True)
-    return {
-        index: original_id.decode(errors="surrogateescape") for index, original_id in duplicates
-    }
+    duplicates = {}
+    for index, original in zip(pairs[::2], pairs[1::2], strict=True):
+        original_id, _, difference = original.decode(errors="surrogateescape").partition(" ")
+        duplicates[index] = _ID_CLASSES.get(difference, str)(original_id)
+    return duplicates

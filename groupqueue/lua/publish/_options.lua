@@ -3,6 +3,9 @@
 -- The first message with a dedup key is the *original*. A *digest* is a hash of a message's content, and a *width* is
 -- a group's concurrency limit. To *stage* messages is to collect them by group for `append`. To *promote* a scheduled
 -- message is to append it to its group once it is due.
+--
+-- A task that is deduplicated by key alone has "-<task>-<group>-<1 if it keeps a result, or 0>" after its digest, with
+-- checksums for the names. It is *displaced* if its original is a call of another task.
 
 --@define parse_messages
 -- Return the messages of a call, and the argument that follows them, if any. Some values are packed, because hosted
@@ -90,6 +93,7 @@ end
 --@define find_original
 -- Return the id of the original message with the same dedup key, and whether they conflict. They conflict if their
 -- content differs, unless the message is deduplicated by key only. Return nil if the message is itself an original.
+-- The id is followed by " task" or " group" if the digests show that the original has another task or group.
 -- `seen` has this call's originals by key, and is updated here.
 --@include read
 
@@ -117,6 +121,15 @@ local function has_freed_key(shard, id)
   return state == "removed" or state == "stopped"
 end
 
+local function describe_difference(message, original)
+  local task, group = string.match(message.digest, "%-(%x+)%-(%x+)")
+  local original_task, original_group = string.match(original.digest, "%-(%x+)%-(%x+)")
+  if not task or not original_task then return "" end
+  if task ~= original_task then return " task" end
+  if group ~= original_group then return " group" end
+  return ""
+end
+
 local function find_original(shard, message, seen)
   -- The outbox rows of one call can have been committed far apart, so their windows needn't overlap.
   local earlier = seen[message.dedup_key]
@@ -137,9 +150,10 @@ local function find_original(shard, message, seen)
   end
   -- A message that is sent again finds its own dedup key.
   if original.id == message.id then return nil end
-  local has_same_content = original.digest == message.digest or original.digest == message.former_digest
-  local is_conflict = message.compares_digest and not has_same_content
-  return original.id, is_conflict
+  if not message.compares_digest then return original.id .. describe_difference(message, original), false end
+  local content_digest = string.gsub(original.digest, "%-%x+%-%x+%-%d$", "")
+  local has_same_content = content_digest == message.digest or content_digest == message.former_digest
+  return original.id, not has_same_content
 end
 
 --@define deduplicate
@@ -201,10 +215,16 @@ local function link_duplicates(shard, messages, duplicates)
   local links = {}
   for offset = 1, #duplicates, 2 do
     local message = messages[duplicates[offset] + 1]
-    local original_id = duplicates[offset + 1]
-    if message.needs_link then
+    local original_id, difference = string.match(duplicates[offset + 1], "^(%S*) ?(.*)$")
+    local needs_own_result = difference == "task" and string.sub(message.digest, -1) == "1"
+    if message.needs_link or needs_own_result then
       local group = find_original_group(shard, message, original_id)
-      table.insert(links, { id = message.id, target = original_id, group = group, kind = "duplicate" })
+      local link = { id = message.id, target = original_id, group = group, kind = "duplicate" }
+      if needs_own_result then
+        link.fields = { "own_group", message.group, "body", message.body,
+          "key", message.unscoped_key or message.dedup_key }
+      end
+      table.insert(links, link)
     end
   end
   if #links > 0 then link_tasks(shard, links) end

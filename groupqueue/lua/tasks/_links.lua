@@ -121,6 +121,7 @@ end
 --   target  the id of the task that runs in its place
 --   group   the target's group, with which the link migrates
 --   kind    "duplicate" or "superseded"
+--   fields  optional {name, value, …}, from which `result` describes a displaced call; see link_duplicates
 -- Invariants: a key of the wrong type raises no error, because the caller has already written.
 --@include format_int
 --@include try_read
@@ -143,7 +144,7 @@ local function link_tasks(shard, links)
     -- The record of a delayed task is kept for longer.
     local ttl_ms = math.max(PENDING_TASK_TTL_MS, redis.call("PTTL", prefix .. ":result:" .. link.target))
     redis.call("DEL", key, prefix .. ":result:" .. link.id)
-    redis.call("HSET", key, "group", link.group, "link", link.target, "kind", link.kind)
+    redis.call("HSET", key, "group", link.group, "link", link.target, "kind", link.kind, unpack(link.fields or {}))
     redis.call("PEXPIRE", key, format_int(ttl_ms))
     if routing.move then mark_for_migration(routing, link.group, "key task:" .. link.id) end
     ids[index] = link.id

@@ -6,7 +6,8 @@
 -- body, entry, …}; see `record_task` and `report_task`
 --   entry     "<token> <status> <ms> <detail>"; the group, the body and the entries make up the task's record
 --   location  "head", "halted" (head of a halted group), "behind", "gone", "cancelled", "interrupted" (cancelled, but
---             it may have taken effect) or "unknown"
+--             it may have taken effect), "unknown" or "displaced" (dropped for another task's dedup key; that task's
+--             id replaces the error)
 --   | {"linked", id of the task that runs in its place, 1 if it was superseded or else 0}; that id may be linked too
 -- Invariants: read-only. At most the first 1,000 messages of the group are searched.
 --@include open_shard
@@ -34,7 +35,11 @@ if shard.move then check_id_route(shard, id) end -- Raises an error if the task 
 reset_read_budget(shard)
 -- A duplicate or superseded call never runs. Its id links to the task that runs in its place; see _links.lua.
 local target = follow_links(shard, id, MAX_HOPS)
-if target.id ~= id then return { "linked", target.id, target.is_superseded and 1 or 0 } end
+if target.id ~= id then
+  local own_group, body = unpack(redis.call("HMGET", prefix .. ":task:" .. id, "own_group", "body"))
+  if body then return { "displaced", "", target.id, "", "", own_group, body } end
+  return { "linked", target.id, target.is_superseded and 1 or 0 }
+end
 
 -- Return a record without entries if the message is scheduled, or is the head of a known group.
 local function build_record()

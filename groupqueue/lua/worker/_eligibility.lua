@@ -61,6 +61,7 @@ end
 --@define drop_expired
 -- Drop expired messages from the front of a group that is being claimed, then end its lease and requeue it.
 -- Drop at least one and at most 100, within `shard.drop_budget`. Append each group and id to `shard.expired`.
+-- If the head had failed, its last error follows its id.
 -- A cancelled task also has an expiry time in the past, but is dropped separately, as cancelled.
 --@include format_int
 --@include increment
@@ -73,6 +74,7 @@ end
 --@include record_removed
 --@include record_changes
 --@include record_expired_streak
+--@include record_expired_error
 --@include is_cancelled
 --@include drop_cancelled
 local DROP_CHUNK_SIZE = 100
@@ -87,6 +89,7 @@ local function drop_expired(shard, group, tier)
   local elements = {}
   local limit = math.max(1, math.min(DROP_CHUNK_SIZE, shard.drop_budget))
   shard.expired = shard.expired or {}
+  local head_id_index = #shard.expired + 2
   while dropped < limit do
     local element = redis.call("LINDEX", list, 0)
     if not element or not is_expired(shard, element) or is_cancelled(element) then break end
@@ -101,6 +104,8 @@ local function drop_expired(shard, group, tier)
   record_changes(shard, CHANGE_FINISHED, elements)
   shard.drop_budget = shard.drop_budget - dropped
   record_expired_streak(shard, group, elements[1])
+  local last_error = record_expired_error(shard, group, elements[1])
+  if last_error then shard.expired[head_id_index] = shard.expired[head_id_index] .. last_error end
   clear_head_state(shard, { group })
   local due = format_score(shard.now)
   local remaining = redis.call("LLEN", list)

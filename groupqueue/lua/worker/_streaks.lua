@@ -7,6 +7,9 @@
 --   expiries        "<minute of the last failure> <label>" → first_ms, for messages that expired after failing
 -- Both last 25 hours, to span two runs of a daily schedule.
 --
+-- For an hour, `work:expired` has each label's latest such message: label → "<time in ms> <id> <group>\255<error>".
+-- Its name is in a family of keys that every release's audit accepts.
+--
 -- An operator's action can reset a head's counters. `streak:<group>` is then just "<id> <first_ms>", for 30 days. Only
 -- the summary of errors reads this form, because the checks give such a head a fresh start.
 --@const STREAK_TTL_SECONDS "90000"
@@ -69,14 +72,19 @@ end
 
 --@define keep_first_failure
 -- Record when a group's head first failed, if it has. Call this before its `failures` entry is deleted or restarted.
+-- If the head has expired, also record its error, which will be gone when the next claim drops it.
 --@include try_read
 --@include record_first_failure
+--@lazy is_expired
+--@lazy record_expired_error
 local function keep_first_failure(shard, group)
   local first_ms = string.match(try_read("HGET", shard.prefix .. ":failures", group) or "", " (%d+)$")
   -- A crash has no entry in `failures`.
   first_ms = first_ms or string.match(try_read("HGET", shard.prefix .. ":details", group) or "", "^%d+")
   local head = first_ms and try_read("LINDEX", shard.prefix .. ":q:" .. group, "0")
-  if head then record_first_failure(shard, group, string.sub(head, 1, ID_LENGTH), first_ms) end
+  if not head then return end
+  record_first_failure(shard, group, string.sub(head, 1, ID_LENGTH), first_ms)
+  if is_expired(shard, head) then record_expired_error(shard, group, head) end
 end
 
 --@define record_expired_streak
@@ -97,4 +105,27 @@ local function record_expired_streak(shard, group, head)
     redis.call("ZREM", key, oldest)
   end
   redis.call("EXPIRE", key, STREAK_TTL_SECONDS)
+end
+
+--@define record_expired_error
+-- Record and return the last error of a head that has expired, or return nil if it hasn't failed.
+--@include format_int
+--@include try_read
+--@include get_parent_group
+local MAX_EXPIRED_LABELS = 100
+local EXPIRED_TTL_SECONDS = "3600"
+
+local function record_expired_error(shard, group, head)
+  if shard.size.errors == 0 then return nil end
+  local last_error = try_read("HGET", shard.prefix .. ":errors", group)
+  if not last_error then return nil end
+  local label = string.match(try_read("HGET", shard.prefix .. ":details", group) or "", "^%d+ ([^\n]*)") or ""
+  local key = shard.prefix .. ":work:expired"
+  local count = try_read("HLEN", key)
+  if not count then return last_error end -- A wrong type is left for the audit to report.
+  if count >= MAX_EXPIRED_LABELS and redis.call("HEXISTS", key, label) == 0 then redis.call("DEL", key) end
+  local fields = { format_int(shard.now_ms), string.sub(head, 1, ID_LENGTH), get_parent_group(group) or group }
+  redis.call("HSET", key, label, table.concat(fields, " ") .. "\255" .. last_error)
+  redis.call("EXPIRE", key, EXPIRED_TTL_SECONDS)
+  return last_error
 end

@@ -20,6 +20,7 @@ from groupqueue.core.inspection.error_summary import (
     ErrorPage,
     read_errors,
 )
+from groupqueue.core.inspection.expired_failures import ExpiredFailure, read_expired_failures
 from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.inspection.inactive_message_finder import Query
 from groupqueue.core.inspection.message_finder import MessageLocation
@@ -116,15 +117,26 @@ def errors(queue: Queue, options: Options) -> Output:
             joins_followers=not options["json"],  # There, the counts add up to all dead letters.
         )
     )
-    text = format_errors(page)
+    expired = queue.run(
+        read_expired_failures(
+            queue.shards, queue.partial().skipped, topic=selection.topic, error=selection.error
+        )
+    )
+    empty = "no matching groups are halted or retrying" if dead.total or expired else "no errors"
+    text = format_errors(page, empty=empty)
     if dead.total:
-        groups = format_errors(page, empty="no matching groups are halted or retrying")
-        text = f"{groups}\n\n{_format_dead_letters(dead)}"
+        text += f"\n\n{_format_dead_letters(dead)}"
+    if expired:
+        text += f"\n\n{_format_expired(expired)}"
     document = page.overview._asdict() | {
         "kinds": list(map(json_output.to_dict, page.overview.kinds)),
         "total": page.total,
         "start": start,
         "dead_letters": _dead_letters_to_dict(dead),
+        "expired": [
+            item._asdict() | {"expired_at": item.expired_at.isoformat(timespec="milliseconds")}
+            for item in expired
+        ],
     }
     return Output(document=document, text=text)
 
@@ -176,6 +188,22 @@ def _format_dead_letters(summary: DeadLetterSummary) -> str:
         )
     lines.append(f"scanned the newest {summary.scanned:,} of {summary.total:,} dead letters")
     return "\n".join(lines)
+
+
+def _format_expired(failures: list[ExpiredFailure]) -> str:
+    rows = [
+        (
+            *message_cells(item.id, item.group, item.name),
+            format_time(item.expired_at),
+            excerpt(item.error),
+        )
+        for item in failures
+    ]
+    table = output.table(("message", "group", NAME_COLUMN, "expired", "last error"), rows)
+    return (
+        f"{table}\nthese failed and then expired, so their groups continued without them"
+        " (the latest of each task or topic in the last hour)"
+    )
 
 
 def _dead_letters_to_dict(summary: DeadLetterSummary) -> dict[str, object]:

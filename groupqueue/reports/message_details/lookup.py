@@ -385,7 +385,10 @@ class _Lookup:
         details.is_interrupted = record.is_interrupted
         if record.asked_to_stop_ms:
             details.asked_to_stop_at = from_epoch_ms(record.asked_to_stop_ms)
-        if is_cancelled(record, self._config.codec):
+        if record.displaced_by:
+            details.state = "duplicate"
+            details.replaced_by = record.displaced_by
+        elif is_cancelled(record, self._config.codec):
             details.state = "cancelled"
         elif details.state == "unknown" and is_declined(record, self._config.codec):
             details.state = "declined"

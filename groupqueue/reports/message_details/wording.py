@@ -92,6 +92,8 @@ def _describe_departed(queue: str, details: MessageDetails) -> str:
     """Describe a message that wasn't found in its group, the schedule or the outbox."""
     if details.dead_letter:
         return _("Reason: %s.") % details.dead_letter.reason
+    if details.replaced_by and details.has_failed_result:
+        return _("It never ran, because another task, %s, had its dedup key.") % details.replaced_by
     if details.replaced_by:
         return _("Task %s takes its place.") % details.replaced_by
     if details.state == "kept":
@@ -105,7 +107,7 @@ def _describe_departed(queue: str, details: MessageDetails) -> str:
 
 
 def _describe_retention(queue: str, details: MessageDetails) -> str:
-    """Name the settings that would have kept more of a message that has left the queue."""
+    """Say what became of a message that has left the queue, or what would have kept more of it."""
     if details.state == "dead":
         return _("Its dead letter was redriven, deleted, or trimmed by DEAD_RETENTION.")
     entries = details.history.entries if details.history else ()
@@ -117,6 +119,8 @@ def _describe_retention(queue: str, details: MessageDetails) -> str:
         return _("Its arguments and result have expired; see RESULT_RETENTION.")
     if details.state == "unknown":
         return _describe_unknown(queue, details)
+    if details.state == "expired" and details.task_attempts and details.group != details.id:
+        return _("It expired before an attempt succeeded, and its group continued without it.")
     if not details.message:
         return _("The payloads of finished messages aren't kept.")
     return ""

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from groupqueue.conf import QueueConfig
 from groupqueue.core.inspection.dead_letters import DeadLetter
+from groupqueue.core.inspection.expired_failures import ExpiredFailure
 from groupqueue.core.inspection.lateness import Expiry, FailingMessage, LateGroup
 from groupqueue.core.inspection.snapshot import Snapshot, WorkerView
 from groupqueue.core.inspection.trends import Minute, TopicLoad
@@ -66,6 +67,8 @@ class Evidence:
     """The messages that have expired after failing, newest first."""
     expired_count: int
     """How many messages have expired in the last hour, whether or not they had failed."""
+    expired_failures: Sequence[ExpiredFailure]
+    """Of those that had failed, the latest of each topic or task."""
     outcomes: Mapping[str, Outcomes]
     """The outcomes of the topics and tasks that have failures, but no recent success."""
     dead_letters: Sequence[DeadLetter]

@@ -13,6 +13,7 @@ from groupqueue.conf import get_config
 from groupqueue.core import calls
 from groupqueue.core.calls.eviction import probe_memory
 from groupqueue.core.inspection.dead_letters import DeadLetter
+from groupqueue.core.inspection.expired_failures import read_expired_failures
 from groupqueue.core.inspection.lateness import LateWork, read_late_work
 from groupqueue.core.inspection.partial_reads import read_shards
 from groupqueue.core.inspection.snapshot import Snapshot
@@ -78,6 +79,10 @@ def read_evidence(queue: PartialQueue, snapshot: Snapshot) -> Evidence:
     names.update(late.name for late in work.groups)
     names.update(message.name for message in work.failing)
     names.update(expiry.name for expiry in work.expiries)
+    expired_count = _count_expired(queue, snapshot)
+    expired_failures = []
+    if expired_count:
+        expired_failures = queue.run(read_expired_failures(queue.shards, queue.skipped))
 
     return Evidence(
         config=config,
@@ -94,7 +99,8 @@ def read_evidence(queue: PartialQueue, snapshot: Snapshot) -> Evidence:
         topics=topics,
         failing=work.failing,
         expiries=work.expiries,
-        expired_count=_count_expired(queue, snapshot),
+        expired_count=expired_count,
+        expired_failures=expired_failures,
         outcomes=outcomes,
         dead_letters=_read_dead_letters(queue, snapshot),
     )

@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 import os
 import sys
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple, NoReturn, cast
@@ -38,6 +39,7 @@ from groupqueue.tasks.compat import (
     task_backends,
     task_started,
 )
+from groupqueue.tasks.enqueue_warnings import warn_if_group_changed
 from groupqueue.tasks.lazy_values import LAZY_TYPES, check_has_run
 from groupqueue.tasks.loading import load_task
 from groupqueue.tasks.progress import check_cancellation, redis_threads
@@ -49,6 +51,9 @@ from groupqueue.worker.execution.sync_to_async_threads import detach_stray_loop
 from groupqueue.worker.tasks.attempt_status import Attempt, recover_result
 from groupqueue.worker.tasks.call_errors import translate_error
 
+MAX_CHECKED_CALLS = 100
+"""How many calls of each task to check for a changed group. The oldest usually come first."""
+
 
 class _Variant(NamedTuple):
     task: Task[..., Any]
@@ -57,6 +62,7 @@ class _Variant(NamedTuple):
 
 _variants: dict[tuple[str, str, str, bool], _Variant] = {}
 """A cache by topic, the task's path, the backend's alias, and whether the message may coalesce."""
+_checked_calls: Counter[str] = Counter()
 
 
 def _resolve(base: Handler[Any], delivery: Delivery) -> Handler[Any]:
@@ -75,6 +81,9 @@ def _resolve(base: Handler[Any], delivery: Delivery) -> Handler[Any]:
         if variant is None or variant.task is not task:  # Its module may have been reloaded.
             variant = _Variant(task, _build_variant(base, task, payload))
             _variants[key] = variant
+        if _checked_calls[path] < MAX_CHECKED_CALLS:
+            _checked_calls[path] += 1
+            warn_if_group_changed(payload, delivery.lease.published_ms)
     except Exception as error:
         return _build_failing_variant(base, payload, error)
     return variant.handler
@@ -305,6 +314,7 @@ def _record_crash(
 @receiver(setting_changed)
 def _clear_variants(**_: object) -> None:
     _variants.clear()
+    _checked_calls.clear()
 
 
 for _base in (run, arun):

@@ -387,6 +387,11 @@ async def _scan_messages(shard: Shard) -> Operation:
     return lambda: shard.transport.perform(call)
 
 
+async def _expired(shard: Shard) -> Operation:
+    await _two_leases(shard)
+    return lambda: shard.transport.perform(calls.inspection.expired(shard.prefix, list))
+
+
 async def _late(shard: Shard) -> Operation:
     await _two_leases(shard)
     return lambda: shard.transport.perform(calls.inspection.late(shard.prefix, 0))
@@ -656,6 +661,7 @@ CASES = {
     "scan_messages": Case("scan_messages", _scan_messages),
     "read_history": Case("read_history", _read_history, ("history",)),
     "read_bodies": Case("read_bodies", _read_bodies),
+    "expired": Case("expired", _expired),
     "late": Case("late", _late),
     "sample": Case("sample", _sample),
     "move_history": Case("move_history", _move_history, ("history",)),

@@ -15,7 +15,7 @@ from groupqueue.core.calls.common import (
 )
 from groupqueue.core.calls.tasks import encode_results
 from groupqueue.core.calls.worker.lease_rows import ISOLATED, LeaseRow, decode_lease
-from groupqueue.core.messages import HIGHEST_TIER, MAX_BATCH, Lease, Leased
+from groupqueue.core.messages import HIGHEST_TIER, ID_LENGTH, MAX_BATCH, Lease, Leased
 from groupqueue.core.rate_limits import NO_RATES, Rates
 from groupqueue.core.settlements import Settled, Settlement
 from groupqueue.core.text_formatting import truncate_for_storage
@@ -41,6 +41,15 @@ class RemovedMessage(NamedTuple):
 
     group: str
     id: str
+
+    @property
+    def error(self) -> str:
+        """The last error of a message that failed before it expired, or an empty string."""
+        return ""
+
+
+class _FailedMessage(RemovedMessage):
+    error: str = ""  # Not a field, because callers unpack the pair.
 
 
 @accept_old_names
@@ -425,12 +434,17 @@ def _decode_fetch_rows(reply: Reply) -> FetchResult:
 
 
 def _decode_removed(pairs: list[bytes]) -> list[RemovedMessage]:
-    return [
-        RemovedMessage(
+    messages: list[RemovedMessage] = []
+    for group, value in zip(pairs[::2], pairs[1::2], strict=True):
+        message_id, error = value[:ID_LENGTH], value[ID_LENGTH:]
+        message = RemovedMessage(
             group.decode(errors="surrogateescape"), message_id.decode(errors="surrogateescape")
         )
-        for group, message_id in zip(pairs[::2], pairs[1::2], strict=True)
-    ]
+        if error:
+            message = _FailedMessage(*message)
+            message.error = error.decode(errors="replace")
+        messages.append(message)
+    return messages
 
 
 def _backlog_decoder(lease: Lease) -> Callable[[Reply], int]:

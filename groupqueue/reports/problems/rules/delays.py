@@ -16,6 +16,7 @@ from groupqueue.reports.problems.wording import (
     format_command,
     format_count,
     format_group,
+    format_reason,
     format_seconds,
 )
 
@@ -45,10 +46,25 @@ def check_delays(evidence: Evidence) -> Iterator[Problem]:
 
 
 def _check_expired(evidence: Evidence) -> Iterator[Problem]:
-    if evidence.expired_count:
-        text = _("messages that expired in the last hour: %s")
+    if not evidence.expired_count:
+        return
+    text = _("messages that expired in the last hour: %s") % format_count(evidence.expired_count)
+    if not evidence.expired_failures:
         hint = _("If they should have run, raise expires_in or add workers.")
-        yield Problem("expired", "notice", text % format_count(evidence.expired_count), hint)
+        yield Problem("expired", "notice", text, hint)
+        return
+    latest = evidence.expired_failures[0]
+    subject = format_group(latest.group, latest.name, latest.id)
+    hint = _("Its last error: %(error)s. Run %(errors)s to see any others.") % {
+        "error": format_reason(latest.error).replace("`", "'"),  # Backticks mark a command.
+        "errors": format_command(evidence.config.name, "errors"),
+    }
+    if latest.group == latest.id:
+        text += _("; %s had failed before it expired") % subject
+    else:
+        text += _("; %s continued without one that had failed") % subject
+        hint += " " + _("For a deadline that halts the group, use retry_for instead of expires_in.")
+    yield Problem("expired", "notice", text, hint, "errors")
 
 
 def _check_snoozing(evidence: Evidence) -> Iterator[Problem]:

@@ -47,9 +47,9 @@ def check_outbox(
     if outbox.refused:
         text = _("outbox messages rejected because of dedup key conflicts: %s")
         hint = _(
-            "To run them, use %(retry)s once their keys have expired. If they only repeat an event"
-            " with changed content, delete them with %(drop)s, and set DEDUP_BY to 'key' to ignore"
-            " future repeats."
+            "Their groups continue without them. To run them, use %(retry)s once their keys have"
+            " expired, and give each task and group its own keys. If they only repeat an event with"
+            " changed content, delete them with %(drop)s."
         ) % {
             "retry": format_command(config.name, "relay --rejected retry"),
             "drop": format_command(config.name, "relay --rejected drop"),
