@@ -118,6 +118,8 @@ class QueueWatcher:
                 notices += self._check_joined(queue, snapshot, views)
             else:
                 notices += self._list_groups(snapshot, views)
+        if not self.has_read:
+            _check_group_names(queue, list(blocked.values()))
         self.has_read = True
         return notices
 
@@ -227,6 +229,21 @@ class QueueWatcher:
 
     def _format_command(self, subcommand: str, name: str = "") -> str:
         return format_command_line(self._name, subcommand, name)
+
+
+def _check_group_names(queue: PartialQueue, views: Sequence[GroupView]) -> None:
+    """Warn if a deploy has changed the group of a failed task, which no process will see soon."""
+    groups = {view.name: view.group for view in views if task_registry.is_declared(view.name)}
+    for name, group in groups.items():
+        # The Tasks framework is optional. Declaring the task has already imported this module.
+        from groupqueue.tasks.enqueue_warnings import warn_if_group_changed  # noqa: PLC0415
+
+        with contextlib.suppress(GroupQueueError):  # The report matters more.
+            for message in queue.peek(group, limit=1).messages:
+                if message.name == name:
+                    warn_if_group_changed(
+                        name, message.payload, message.published_at.timestamp() * 1000
+                    )
 
 
 def _is_retried_after(view: GroupView, moment: datetime.datetime) -> bool:

@@ -194,9 +194,8 @@ def warn_about_shared_key(task: Task[..., Any], *, is_other_task: bool) -> None:
         )
 
 
-def warn_if_group_changed(payload: Any, published_ms: float) -> None:
+def warn_if_group_changed(path: str, payload: Any, published_ms: float) -> None:
     """Warn if a call from before this process started would now get another group."""
-    path = payload["task"]
     if task_registry.is_declared_after(path, published_ms) and _has_outdated_group(payload):
         _log_once(
             "An earlier call of task %s is not in the group that the task now declares, so new"
@@ -208,15 +207,15 @@ def warn_if_group_changed(payload: Any, published_ms: float) -> None:
 
 
 def _has_outdated_group(payload: Any) -> bool:
-    if payload.get("keeps_group"):
-        return False
     try:
+        if payload.get("keeps_group"):
+            return False
         task = load_task(payload["task"])
         rule = get_options(task, conf.get_backend_alias(payload)).get("group")
         if not isinstance(rule, str):  # A function may depend on the request, or query a database.
             return False
         group = apply_rule(rule, task, *Arguments.from_payload(payload).restore())
-        return bool(group != payload["using"]["group"])
+        return bool(group != payload["using"].get("group"))
     except Exception:  # A call that doesn't fit its task reports that when it runs.
         return False
 

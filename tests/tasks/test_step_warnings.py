@@ -12,6 +12,7 @@ from django.core.signals import request_started
 from django.utils import timezone
 
 from groupqueue import Snooze, get_queue
+from groupqueue.management.blocked_work import QueueWatcher
 from groupqueue.registry import tasks as task_registry
 from groupqueue.tasks import cancel, enqueue_many, enqueue_warnings
 from groupqueue.testing import capture_published
@@ -303,6 +304,18 @@ def test_deadline_and_wait_that_hold_the_group(
     assert not (jobs.calls)
     assert not (read_checks())
     assert not (read_warnings(caplog))
+
+
+@pytest.mark.parametrize(("group", "count"), [("order:{number}", 1), (ORDER, 0)])
+def test_starting_worker_checks_the_group_of_a_halted_call(
+    define: Define, caplog: Log, group: str, count: int
+) -> None:
+    define_steps(define, {"max_attempts": 1}, error=ValueError()).charge.enqueue()
+    run_queues()
+    deploy(define, group)
+
+    assert QueueWatcher("default").read()
+    assert read_warnings(caplog) == ["task_group_changed"] * count
 
 
 def test_step_hands_over_to_another_queue(define: Define, caplog: Log) -> None:
