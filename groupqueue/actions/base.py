@@ -14,7 +14,7 @@ from groupqueue.exceptions import GroupQueueError
 from groupqueue.queues import Queue
 
 if TYPE_CHECKING:
-    from groupqueue.reports.effects import Effect
+    from groupqueue.reports.effects import Confirmation, Effect
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,8 +105,8 @@ class ActionContext:
         return result
 
 
-def refuse_changed(effect: Effect, shown: str | None) -> ActionResult | None:
-    """Return a refusal, unless an action still has the effect whose summary the operator saw."""
+def refuse_changed(effect: Effect, shown: Confirmation | None) -> ActionResult | None:
+    """Return a refusal, unless an action still has the effect that the operator saw."""
     if shown is None or effect.was_shown(shown):
         return None
     text = _(

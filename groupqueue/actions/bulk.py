@@ -16,13 +16,14 @@ from groupqueue.common.time_formats import format_time
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, ScriptCall
 from groupqueue.core.inspection.dead_letter_ids import entry_sort_key, parse_cutoff
+from groupqueue.core.inspection.dead_letter_reader import DeadLetterRef
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.operations import foreground_bulk_runner
 from groupqueue.core.operations.bulk_jobs import BulkJob, JobKind
-from groupqueue.core.operations.redrive_guard import RedriveGuard
+from groupqueue.core.operations.redrive_guard import describe_left
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.queues import Queue
@@ -70,13 +71,12 @@ def redrive(
     context: ActionContext,
     selection: DeadLetterFilter,
     *,
-    previewed_cutoff: str,
     to_tail: bool = False,
     per_second: float | None = None,
 ) -> ActionResult:
     """Move dead letters back to their groups.
 
-    A group is left out if an earlier step of it fails again after `previewed_cutoff`.
+    A step that waited behind a failure is left while that failure stays a dead letter.
 
     The result's data includes a cutoff: `until`, plus `upto` for a sharded queue. A filter that
     uses this cutoff excludes the messages that are dead-lettered again after the redrive.
@@ -89,7 +89,6 @@ def redrive(
         cutoff["until"] = until.isoformat(timespec="milliseconds")
         if shard_cutoff:
             cutoff["upto"] = shard_cutoff
-    codec = conf.get_config(context.queue.name).codec
     return _process_dead_letters(
         context,
         "redrive",
@@ -97,17 +96,7 @@ def redrive(
         extra_data=cutoff,
         to_tail=to_tail,
         per_second=per_second,
-        guard=RedriveGuard(codec, previewed_cutoff, to_tail=to_tail),
     )
-
-
-def refuse_redrive() -> ActionResult:
-    """Return the result of a redrive whose preview is no longer the one that was confirmed."""
-    text = _(
-        "Nothing was redriven, because the dead letters are no longer as they were shown. Check"
-        " what the redrive would do now, and try again."
-    )
-    return ActionResult("changed", text, {"letters": 0})
 
 
 def drop(context: ActionContext, selection: DeadLetterFilter) -> ActionResult:
@@ -245,13 +234,13 @@ def _process_dead_letters(
     extra_data: dict[str, str],
     to_tail: bool = False,
     per_second: float | None = None,
-    guard: RedriveGuard | None = None,
 ) -> ActionResult:
     """Redrive or drop dead letters. `extra_data` is added to the data of a successful result."""
     queue = context.queue
     codec = conf.get_config(queue.name).codec
     groups: set[str] = set()  # The flow adds each group that it changes.
     ids: set[str] = set()
+    left: set[DeadLetterRef] = set()
     flow = foreground_bulk_runner.process_dead_letters(
         queue.shards,
         codec,
@@ -261,15 +250,16 @@ def _process_dead_letters(
         per_second=per_second,
         groups=groups,
         message_ids=ids,
-        guard=guard,
+        left=left if kind == "redrive" else None,
     )
     operation = _BulkOperation(context, selection, script=kind, groups=groups, message_ids=ids)
     count = operation.run(flow)
     if count is None:
         return operation.record_interruption()
-    warnings = (_describe_left_out(guard.left_out),) if guard and guard.left_out else ()
-    if not count and warnings:
-        return ActionResult("changed", _("Nothing was redriven."), {"letters": 0}, warnings)
+    warnings = (describe_left(left),) if left else ()
+    counts = {"letters": count, "left": len(left)} if left else {"letters": count}
+    if left and not count:
+        return ActionResult("changed", _("Nothing was redriven."), counts, warnings)
     if not count:
         return make_result("none", _("No matching dead letters."), letters=0)
     if kind == "redrive":
@@ -285,20 +275,10 @@ def _process_dead_letters(
             count,
         )
     text %= {"count": count, "filter": describe_filter(selection)}
-    result = ActionResult("ok", text, {"letters": count, **extra_data}, warnings)
+    result = ActionResult("ok", text, {**counts, **extra_data}, warnings)
     return context.record(
         result, _get_target(selection), count=count, groups=groups, message_ids=ids
     )
-
-
-def _describe_left_out(groups: Collection[str]) -> str:
-    text = ngettext(
-        "Dead letters of group %(group)s were left out, because an earlier step has failed again.",
-        "Dead letters of %(count)d groups, such as %(group)s, were left out, because an earlier"
-        " step has failed again.",
-        len(groups),
-    )
-    return text % {"count": len(groups), "group": printable(min(groups))}
 
 
 @dataclass
@@ -321,6 +301,7 @@ class _BulkOperation:
         try:
             return perform_flow(flow, self._perform)
         except KeyboardInterrupt:
+            flow.close()  # This adds the groups of the current step.
             return None
         except GroupQueueError:
             if self.changed:

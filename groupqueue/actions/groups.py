@@ -149,19 +149,23 @@ def purge(context: ActionContext, group: str, cutoff: str | None = None) -> Acti
     if may_have_purged_rows and backlog and backlog.waiting:
         backlog = get_backlog(context.queue.name, group)
 
-    depth = context.queue.peek(group, limit=1).depth if cutoff else 0
-    remaining = max(0, depth - running.total())
-    if remaining and not (count or running):
+    view = context.queue.explain(group).group if cutoff else None
+    remaining = max(0, view.depth - sum(running[key] for key in _RUNNING)) if view else 0
+    result = _make_purge_result(group, count, running)
+    if remaining and not result.succeeded:
         text = _(
             "Nothing was deleted: group %(group)s has changed since you were asked to confirm. Try"
             " again. If the group is busy, pause it first."
         )
         return make_result("changed", text, group=group, messages=0)
-    result = _make_purge_result(group, count, running)
-    if remaining:
-        result = result.with_warning(
-            _("Only the messages that you confirmed were deleted. Messages kept: %d.") % remaining
-        )
+    if view and remaining:
+        warning = _("Only the messages that you confirmed were deleted. Messages kept: %d.")
+        if view.state == "halted" or (view.failures and not view.token):
+            warning = _(
+                "The failed message was kept, because new ones have arrived that would run without"
+                " it. Messages kept: %d. To delete them too, try again."
+            )
+        result = result.with_warning(warning % remaining)
     if backlog:
         result = _add_outbox_warnings(result, backlog)
     if has_scheduled:
@@ -184,8 +188,8 @@ def _delete_waiting(
     # From back to front, so that a lease that has just ended leaves no gap.
     ids = sorted(kept_ids, reverse=True)
     statuses = Counter(cancel_message(queue, key, group, is_task=False) for key in ids)
-    running = Counter({status: statuses[status] for status in _RUNNING if statuses[status]})
-    return count + statuses[CancelStatus.CANCELLED], running
+    count += statuses.pop(CancelStatus.CANCELLED, 0)
+    return count, statuses
 
 
 def _make_purge_result(group: str, count: int, running: Counter[CancelStatus]) -> ActionResult:
@@ -196,8 +200,8 @@ def _make_purge_result(group: str, count: int, running: Counter[CancelStatus]) -
     )
     if not count:
         text = _("Group %(group)s has no messages waiting.")
-    has_changed = count or running[CancelStatus.ASKED]
-    result = make_result("ok" if has_changed else "empty", text, group=group, messages=count)
+    # Scripts rely on the purge of a group succeeding, even if its only message is running.
+    result = make_result("ok" if count or running else "empty", text, group=group, messages=count)
     if asked := running[CancelStatus.ASKED]:
         warning = _(
             "Running tasks that were asked to stop: %d. They won't be retried, but may still take"

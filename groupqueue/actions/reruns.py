@@ -7,12 +7,17 @@ import logging
 from django.db import Error as DatabaseError
 from django.utils.translation import gettext as _
 
+from groupqueue import conf
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
 from groupqueue.core.identifiers import new_id
+from groupqueue.core.inspection.dead_letters import DeadLetter, DeadLetterFilter
+from groupqueue.core.inspection.inactive_message_finder import Query, look_up
 from groupqueue.core.inspection.stored_messages import StoredMessage
 from groupqueue.exceptions import GroupQueueError, InvalidArgument
 from groupqueue.handlers import get_handler
-from groupqueue.reports.message_details import find_message
+from groupqueue.queues import Queue
+from groupqueue.reports.message_details import MessageDetails, find_message
+from groupqueue.reports.message_details.base import has_expired
 
 log = logging.getLogger("groupqueue")
 
@@ -20,9 +25,18 @@ MAX_CALLS = 10
 
 
 def run_again(
-    context: ActionContext, message_id: str, *, group: str = "", request_id: str = ""
+    context: ActionContext,
+    message_id: str,
+    *,
+    group: str = "",
+    request_id: str = "",
+    keeps_letter: bool = False,
 ) -> ActionResult:
-    """Enqueue a finished task as a new call. Repeating a `request_id` enqueues it only once."""
+    """Enqueue a finished task as a new call. Repeating a `request_id` enqueues it only once.
+
+    A dead letter is redriven instead, or replaced if it has expired, so that it can't run twice.
+    Scripts delete it themselves, so the command passes `keeps_letter`.
+    """
     details = find_message(context.queue.partial(), message_id, group=group, max_calls=MAX_CALLS)
     if details.message is None:
         text = _("The arguments of %(id)s weren't found. Its result may have expired.")
@@ -30,15 +44,33 @@ def run_again(
     if not details.can_run_again:
         text = _("Message %(id)s is not a finished task.")
         return make_result("not a finished task", text, id=message_id)
-    dedup_key = f"run-again:{message_id}:{request_id or new_id()}"
-    result = make_result(
-        "ok",
-        _("Enqueued %(task)s again as %(id)s."),
-        task=details.name,
-        id=_enqueue(context.queue.name, details.message, details.group, dedup_key),
-        original_id=message_id,
-    )
+    letter = None if keeps_letter else _find_dead_letter(context.queue, details)
+    if letter and not has_expired(letter.message):
+        if not context.queue.redrive(DeadLetterFilter(entries=[letter.entry])):
+            return make_result("not found", _("The dead letter of %(id)s is gone."), id=message_id)
+        text = _("Redrove the dead letter of %(task)s, %(id)s.")
+        call_id = message_id
+    else:
+        text = _("Enqueued %(task)s again as %(id)s.")
+        dedup_key = f"run-again:{message_id}:{request_id or new_id()}"
+        call_id = _enqueue(context.queue.name, details.message, details.group, dedup_key)
+        if letter:
+            context.queue.drop(DeadLetterFilter(entries=[letter.entry]))
+            text += " " + _("Only redrive the steps that waited for it once it has succeeded.")
+    result = make_result("ok", text, task=details.name, id=call_id, original_id=message_id)
+    if keeps_letter and details.dead_letter:
+        warning = _("Its dead letter remains. Run `drop %s`, or a redrive will repeat the task.")
+        result = result.with_warning(warning % details.dead_letter.entry)
     return context.record(result, message_id, count=1, groups=[details.group])
+
+
+def _find_dead_letter(queue: Queue, details: MessageDetails) -> DeadLetter | None:
+    """Return a task's dead letter, even if it is too old for `find_message`."""
+    if details.dead_letter or details.state not in ("dead", "unknown"):
+        return details.dead_letter
+    query = Query(details.id, limit=1, is_search=True, sources=["dead"], group=details.group)
+    matches = queue.run(look_up(queue.shards, conf.get_config(queue.name).codec, None, query))
+    return next((found for found in matches.dead_letters if found.message.id == details.id), None)
 
 
 def _enqueue(queue: str, message: StoredMessage, group: str, dedup_key: str) -> str:

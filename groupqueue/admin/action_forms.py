@@ -29,9 +29,14 @@ from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.operations.bulk_jobs import JobKind
 from groupqueue.exceptions import InvalidArgument
 from groupqueue.queues import Queue
-from groupqueue.reports.effects import Effect, GroupEffects, read_arrival, read_removal
+from groupqueue.reports.effects import (
+    Confirmation,
+    Effect,
+    GroupEffects,
+    read_arrival,
+    read_removal,
+)
 from groupqueue.reports.message_details import MessageDetails, find_message
-from groupqueue.reports.redrives import read_preview
 
 MAX_INTEGER_DIGITS = 18
 MAX_LOOKUP_CALLS = 30
@@ -46,7 +51,6 @@ class ActionForm:
     - `why`: The reason for the audit log.
     - `wanted`: A bulk job's filter, as a query string.
     - `request`: The button's `nonce`.
-    - `shown`: The summary of the effect that the page showed. Earlier releases' pages lack it.
     - `back`: The name of the page to return to. A message's page adds `back_id` and `back_group`.
 
     Buttons percent-encode names, because browsers alter control characters in form values.
@@ -75,9 +79,10 @@ class ActionForm:
         return unquote(self.data.get("message", ""), errors="surrogateescape")
 
     @property
-    def shown(self) -> str | None:
-        """The summary of the effect that the user has confirmed, if the page stated one."""
-        return self.data.get("shown")
+    def shown(self) -> Confirmation | None:
+        """What the user has confirmed, if the page stated an effect."""
+        text = self.get_text("shown")
+        return Confirmation.decode(text) if text else None
 
     @property
     def token(self) -> int:
@@ -187,10 +192,11 @@ def _job_action(kind: JobKind) -> AdminAction:
         count = form.get_int("count") if form.get_text("count") else None
         selection = form.get_selection(kind)
         per_second = form.per_second
-        if kind == "redrive" and isinstance(selection, DeadLetterFilter) and form.shown:
-            preview = read_preview(context.queue, selection)
-            if not preview.was_shown(form.shown):
-                return bulk.refuse_redrive()
+        if kind == "redrive" and isinstance(selection, DeadLetterFilter) and selection.entries:
+            listed = len(set(selection.entries))
+            if len(context.queue.dead_letters(selection, limit=listed).letters) < listed:
+                text = _("Nothing was redriven, because some of these dead letters are gone.")
+                return ActionResult("changed", text)
         return bulk.submit_job(context, kind, selection, per_second=per_second, count=count)
 
     return AdminAction(submit, "act_in_bulk", links_message=False)

@@ -55,10 +55,8 @@ class Button:
     """The confirmation prompt, or empty if the action doesn't need one."""
     warnings: Sequence[str] = ()
     """Sentences that stand out below the confirmation prompt."""
-    note: str = ""
-    """Small print below the confirmation prompt."""
     shown: str = ""
-    """The summary of the effect that the user is told about; see `reports/effects.py`."""
+    """The encoded `Confirmation` of what the user is told; see `reports/effects.py`."""
     fields: Sequence[Field] = ()
     hidden: Mapping[str, str] = field(default_factory=dict)
     """Hidden fields to submit in addition to the queue, group and message. See `ActionForm`."""

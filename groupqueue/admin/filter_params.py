@@ -24,13 +24,15 @@ def parse_dead_letter_filter(params: Mapping[str, str]) -> DeadLetterFilter:
     """Build a filter from form data. Raise InvalidArgument if a date is invalid.
 
     A bulk action either lists its dead letters in `entry`, or adds a cutoff to the user's filter:
-    `upto` (the newest entry ids when the page was loaded) or `before` (a timestamp).
+    `upto` (the newest entry ids when the page was loaded) or `before` (a timestamp). See
+    `RedriveGuard` for entries that have a cutoff.
     """
     if "entry" in params:
         return DeadLetterFilter(
             entries=params["entry"].split(","),
             topic=params.get("topic") or None,
             group=params.get("group") or None,
+            cutoff=params.get("upto"),
         )
     values = get_filter_params(params)
     first_day = values.pop("since", None)

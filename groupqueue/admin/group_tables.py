@@ -12,13 +12,13 @@ from django.utils.translation import pgettext
 
 from groupqueue.admin import formatting
 from groupqueue.admin.components import Button, Column, Field, Row, Table, numeric
-from groupqueue.admin.consequences import with_effect
+from groupqueue.admin.consequences import get_call_formatter, with_effect
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.common.time_formats import format_exact_time
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.text_formatting import printable
-from groupqueue.reports.effects import glance_at_skip, glance_at_start
+from groupqueue.reports.effects import get_row_start, read_row_skip
 from groupqueue.reports.glossary import GROUP_STATES, get_display_state
 
 
@@ -224,10 +224,11 @@ def rate_field() -> Field:
 def _row_buttons(group: GroupView, context: PageContext) -> Sequence[Button]:
     if not is_held(group):
         return (pause_button(group),)
-    resume = with_effect(resume_button(group), glance_at_start(group), context)
+    resume = with_effect(resume_button(group), get_row_start(group), context)
     if can_skip(group):
-        effect = glance_at_skip(context.queue, group)
-        return (resume, with_effect(skip_button(group), effect, context))
+        head, effect = read_row_skip(context.queue, group)
+        call = get_call_formatter(context)(head) if head else ""
+        return (resume, with_effect(skip_button(group, call), effect, context))
     return (resume,)
 
 
@@ -287,9 +288,8 @@ def release_button(group: GroupView, hidden: Mapping[str, str]) -> Button:
         description=_("Release the lease on group %(group)s") % {"group": name},
         group=quote(group.group, safe=""),
         confirmation=_(
-            "The message will be delivered again, unless it was cancelled. The current handler"
-            " keeps running, but its result will be rejected. The group's later messages may"
-            " start before that handler ends."
+            "The current call keeps running, possibly beside the next one, but its result will be"
+            " rejected. Its message will be delivered again, unless it was cancelled."
         ),
         hidden={**hidden, "token": str(group.token)},
     )

@@ -55,6 +55,7 @@ from groupqueue.admin.permissions import Permissions
 from groupqueue.admin.request_state import PageContext
 from groupqueue.admin.template_context import get_layout_context, get_live_context
 from groupqueue.admin.url_names import get_url_name
+from groupqueue.core.generated_groups import has_steps
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import ConfigurationError, GroupQueueError, ServerUnavailable
 from groupqueue.models import GroupQueue
@@ -287,7 +288,9 @@ class Views:
         """
         queue = form.queue
         match form.data.get("back"):
-            case "group" if followed_id:
+            case "group" if followed_id and has_steps(form.group, followed_id):
+                url = self._page_url(queue, "group", group=form.group, follow="1")
+            case "group" if followed_id:  # No later step depends on this message.
                 url = self._page_url(queue, "message", id=followed_id, group=form.group, follow="1")
             case "group":
                 url = self._page_url(queue, "group", group=form.group)
@@ -370,7 +373,7 @@ def _get_message_redirect_url(page: str, context: PageContext) -> str | None:
     if page not in _FORMER_MESSAGE_PAGES:
         return None
     message_id = context.params.get(_FORMER_MESSAGE_PAGES[page])
-    if not message_id:
+    if not message_id or message_id == "1":  # See `_redirect_back` for `follow=1`.
         return None
     return context.url("message", id=message_id, group=context.params.get("group", ""))
 

@@ -32,6 +32,11 @@ def is_generated(group: str) -> bool:
     return group.startswith(_PREFIXES)
 
 
+def has_steps(group: str, message_id: str = "") -> bool:
+    """Return whether the project has named a group, so that its messages depend on each other."""
+    return bool(group) and group != message_id and not is_generated(group)
+
+
 def reject_generated(group: object) -> None:
     """Raise InvalidMessage if a name that the project chose is reserved for generated groups."""
     if isinstance(group, str) and group.startswith(_PREFIXES):

@@ -57,9 +57,6 @@ class Subcommand:
     there is nothing to change, and isn't shown."""
     needs_confirmation: Callable[[Options], bool] = field(default=lambda _: True)
     """Returns whether confirmation is required with the given options."""
-    get_warning: Callable[[Queue, Options], str] | None = None
-    """For an action that needs no confirmation, returns a prompt if it would let a step pass a
-    failed one. It's only called for a person at a terminal, because scripts expect no prompt."""
 
 
 def allow_partial(read: Handler) -> Handler:

@@ -73,8 +73,8 @@ class DeadLettersMixin(BaseQueue):
         them and were redriven separately. Their attempt counts are reset. Messages that are
         dead-lettered during the redrive are not included.
 
-        Unlike the admin, this doesn't warn if the filter selects a group's later step without an
-        earlier one that has failed.
+        Unlike the admin, the command and bulk jobs, this also redrives a step that was set aside
+        behind a failure that stays a dead letter.
 
         Up to 100 dead letters per group are moved atomically. If a group has more, it is paused
         during the redrive, and stays paused if the redrive is interrupted.

@@ -1,30 +1,30 @@
 """What an operator's action would let start in a group, and which failed steps would stay undone.
 
-A dialog or prompt shows an `Effect`, and remembers its `summary`. The action reads the effect
+A dialog or prompt shows an `Effect`, and remembers its `Confirmation`. The action reads the effect
 again, and refuses if the operator should have been told something else.
 """
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
 from typing import Any, Literal, NamedTuple
-from urllib.parse import quote
+from urllib.parse import parse_qsl, quote, urlencode
 
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from groupqueue import conf
 from groupqueue.core import calls
+from groupqueue.core.generated_groups import has_steps
 from groupqueue.core.inspection.dead_letters import DeadLetter, get_cause_id, get_order
 from groupqueue.core.inspection.error_summary import ErrorPage
 from groupqueue.core.inspection.explanations import decode_explanation
 from groupqueue.core.inspection.inactive_message_finder import Matches, Query, look_up
-from groupqueue.core.inspection.redrive_preview import MAX_GROUP_CALLS, MAX_PER_GROUP, has_steps
-from groupqueue.core.inspection.snapshot import GroupView
+from groupqueue.core.inspection.snapshot import GroupView, read_groups
 from groupqueue.core.inspection.stored_messages import (
     CANCELLED_EXPIRY,
     StoredMessage,
@@ -32,14 +32,19 @@ from groupqueue.core.inspection.stored_messages import (
 )
 from groupqueue.core.message_validation import validate_group
 from groupqueue.core.messages import split_element
+from groupqueue.core.operations.groups import count_waiting
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
-from groupqueue.queues import Queue
+from groupqueue.queues import PartialQueue, Queue
 from groupqueue.reports.inactive_messages import RelatedMessages
 from groupqueue.reports.message_details import MessageDetails
+from groupqueue.reports.message_details.base import has_expired
 
-MAX_EXAMPLES = 3
+MAX_NAMED = 3
 MAX_EXAMINED = 10
+MAX_HEADS = 100
+MAX_PER_GROUP = 200
+MAX_GROUP_CALLS = 30
 
 _UNFINISHED_STATES = (
     "waiting", "running", "retrying", "halted", "scheduled", "outbox", "rejected", "kept",
@@ -47,8 +52,33 @@ _UNFINISHED_STATES = (
 
 FormatCall = Callable[[StoredMessage], str]
 """Returns the text by which the operator recognizes a message."""
-Obstacle = Literal["", "halted", "paused", "stopped", "doomed"]
-"""Why nothing starts even after an action. A doomed group is being dead-lettered."""
+Obstacle = Literal["", "halted", "paused", "stopped", "dead-lettering"]
+"""Why nothing starts even after an action."""
+
+
+class Confirmation(NamedTuple):
+    """What an operator was told about an `Effect`."""
+
+    next_id: str
+    """Percent-encoded, because a corrupt id may have any characters."""
+    has_obstacle: bool
+    has_undone: bool
+    has_expired: bool
+
+    def encode(self) -> str:
+        """Return the value for a form's field."""
+        return urlencode(self._asdict())
+
+    @classmethod
+    def decode(cls, text: str) -> Confirmation:
+        """Parse the result of `encode`. Any other text confirms nothing."""
+        values = dict(parse_qsl(text))
+        return cls(
+            next_id=values.get("next_id", ""),
+            has_obstacle=values.get("has_obstacle") == "True",
+            has_undone=values.get("has_undone") == "True",
+            has_expired=values.get("has_expired") == "True",
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,17 +93,13 @@ class Effect:
     """The message that starts, or that follows the removed one."""
     is_last: bool = False
     """Whether it's known that no message follows the removed one."""
-    is_running: bool = False
-    """Whether the message to remove is running."""
+    is_blocking: bool = False
+    """Whether the message to remove keeps its group from moving, as a failed one does."""
     head: StoredMessage | None = None
     """The group's first message, if the action is about another one."""
     obstacle: Obstacle = ""
-    delayed: StoredMessage | None = None
-    """The next of the group's messages that will only join it when they are due."""
     undone: tuple[DeadLetter, ...] = ()
-    """The earlier steps that are dead letters, in their original order."""
-    is_complete: bool = True
-    """False if older dead letters weren't searched."""
+    """The steps that are known to be dead letters, in their original order."""
     expired: StoredMessage | None = None
     """The message in `next`, if it will be dropped instead of running."""
 
@@ -83,25 +109,27 @@ class Effect:
         return bool(self.undone or self.expired)
 
     @property
-    def summary(self) -> str:
-        """The facts that the operator confirms, for `was_shown`."""
-        facts = (self.is_running, bool(self.obstacle), bool(self.undone), bool(self.expired))
-        return "".join(str(int(fact)) for fact in facts) + self._quoted_id
+    def confirmation(self) -> Confirmation:
+        """The facts that the operator confirms."""
+        return Confirmation(
+            next_id=quote(self.next_id, errors="replace"),
+            has_obstacle=bool(self.obstacle),
+            has_undone=bool(self.undone),
+            has_expired=bool(self.expired),
+        )
 
-    @property
-    def _quoted_id(self) -> str:
-        return quote(self.next_id, errors="replace")  # A corrupt id may have any characters.
-
-    def was_shown(self, summary: str) -> bool:
+    def was_shown(self, shown: Confirmation) -> bool:
         """Return whether an operator who has confirmed another effect knows enough about this."""
-        facts = (digit == "1" for digit in summary[:4].ljust(4))
-        was_running, had_obstacle, had_undone, had_expired = facts
-        return self.kind == "none" or (
-            summary[4:] == self._quoted_id
-            and was_running == self.is_running
-            and (bool(self.obstacle) or not had_obstacle)
-            and (had_undone or not self.undone)
-            and (had_expired or not self.expired)
+        if self.kind == "none":
+            return True
+        if shown.has_obstacle and not self.obstacle:
+            return False
+        if self.kind == "removal" and not self.is_blocking:
+            return True  # The later messages would run anyway, whichever they are by now.
+        return (
+            self.confirmation.next_id in ("", shown.next_id)
+            and (shown.has_undone or not self.undone)
+            and (shown.has_expired or not self.expired)
         )
 
     def describe(self, format_call: FormatCall) -> str:
@@ -109,40 +137,29 @@ class Effect:
         if self.kind == "none":
             return ""
         obstacle = self._describe_obstacle(format_call)
-        if self.obstacle == "doomed":
+        if self.obstacle == "dead-lettering":
             return obstacle
         if self.kind == "removal":
             return self._describe_removal(format_call, obstacle)
         if self.kind == "arrival":
             position = _("It will run after the messages that are in its group now.")
-            return f"{position} {obstacle}".rstrip() if self.head else obstacle
+            return obstacle or (position if self.head else "")
         if obstacle or self.expired or not self.next:
             return obstacle
         return _("%s will run, followed by the group's later messages.") % format_call(self.next)
 
     def warn(self, format_call: FormatCall) -> str:
-        """Say whether an earlier step has failed or expired, and stays undone."""
-        undone = self._describe_undone(format_call)
-        if not self.expired:
-            return undone
-        text = _("%s has expired, so it will be dropped. Later steps will run without it.")
-        return f"{text % format_call(self.expired)} {undone}".rstrip()
-
-    def _describe_undone(self, format_call: FormatCall) -> str:
-        if not self.undone:
-            return "" if self.is_complete else describe_unchecked()
-        params = {"call": format_call(self.undone[0].message), "count": len(self.undone) - 1}
-        if len(self.undone) == 1:
-            text = _("An earlier step, %(call)s, is a dead letter and stays undone.")
-        elif not self.is_complete:
-            text = _("An earlier step, %(call)s, and others are dead letters and stay undone.")
-        else:
-            text = ngettext(
-                "An earlier step, %(call)s, and %(count)d other are dead letters and stay undone.",
-                "An earlier step, %(call)s, and %(count)d others are dead letters and stay undone.",
-                len(self.undone) - 1,
-            )
-        return text % params
+        """Name the steps that the group continues without."""
+        sentences = []
+        if self.expired:
+            text = _("%s has expired, so it will be dropped, and later steps will run without it.")
+            sentences.append(text % format_call(self.expired))
+        if self.undone:
+            text = _("%s is a dead letter and stays undone.")
+            if len(self.undone) > 1:
+                text = _("%s and other steps are dead letters and stay undone.")
+            sentences.append(text % format_call(self.undone[0].message))
+        return " ".join(sentences)
 
     def _describe_obstacle(self, format_call: FormatCall) -> str:
         if not self.obstacle:
@@ -151,7 +168,7 @@ class Effect:
             "halted": _("the group is halted"),
             "paused": _("the group is paused"),
             "stopped": _("the queue is stopped"),
-            "doomed": _("the group's messages are being dead-lettered behind a failed one"),
+            "dead-lettering": _("the group's messages are being dead-lettered"),
         }
         if self.head:
             reasons["halted"] = _("the group is halted at %s") % format_call(self.head)
@@ -159,27 +176,15 @@ class Effect:
 
     def _describe_removal(self, format_call: FormatCall, obstacle: str) -> str:
         if self.is_last:
-            sentences = [_("No message waits behind it. Any that are added will run without it.")]
-        elif obstacle:
-            text = _("If that changes, later messages will run without this one.")
-            if self.next:
-                text = _("If that changes, %s and any later messages will run without this one.")
-                text %= format_call(self.next)
-            sentences = [obstacle, text]
-        else:
-            sentences = [self._describe_continuation(format_call)]
-        if self.delayed:
-            text = _("Delayed messages, such as %s, will still run when they are due.")
-            sentences.append(text % format_call(self.delayed))
-        return " ".join(sentences)
-
-    def _describe_continuation(self, format_call: FormatCall) -> str:
-        if not self.next:
-            return _("Later messages in its group will run without it.")
-        text = _("Later messages in its group will run without it, starting with %s.")
-        if self.is_running:
-            text = _("Later messages in its group will run once it has stopped, starting with %s.")
-        return text % format_call(self.next)
+            return _("No message waits behind it, but delayed and new ones will run without it.")
+        text = _("Later messages in its group will run without it.")
+        if self.next and obstacle:
+            text = _("If that changes, %s and any later messages will run without this one.")
+        elif self.next:
+            text = _("Later messages in its group will run without it, starting with %s.")
+        if self.next:
+            text %= format_call(self.next)
+        return f"{obstacle} {text}".lstrip()
 
 
 class _State(NamedTuple):
@@ -187,7 +192,7 @@ class _State(NamedTuple):
     is_paused: bool
     """True even if the group is halted too, which `view` doesn't show."""
     is_stopped: bool
-    is_doomed: bool
+    is_dead_lettering: bool
     is_head_cancelled: bool
 
 
@@ -209,21 +214,19 @@ class GroupEffects:
         if self._is_ordered and view.depth:
             self._first = self._queue.peek(group, limit=2).messages
         self._delayed: list[StoredMessage] = []
-        self._base = Effect(is_complete=False)
-        if matches := related or self._find_inactive():
+        self._undone: tuple[DeadLetter, ...] = ()
+        if related and "dead" in related.incomplete and not related.dead_letters:
+            related = None  # The action will search further, and refuse if it finds more.
+        if matches := related or find_inactive(self._queue, group, view.head_id):
             self._delayed = [item.message for item in matches.scheduled if item.message]
-            self._base = Effect(
-                undone=tuple(sorted(matches.dead_letters, key=get_order)),
-                is_complete="dead" not in matches.incomplete,
-            )
+            self._undone = tuple(sorted(matches.dead_letters, key=get_order))
 
     def start(self, *, ends_pause: bool = True) -> Effect:
         """Return the effect of letting the first message run, as by a retry or a resume."""
         if not self._is_ordered:
             return Effect()
         head = self._first[0] if self._first else None
-        return replace(
-            self._base,
+        return Effect(
             kind="start",
             next=head,
             next_id=head.id if head else "",
@@ -235,7 +238,7 @@ class GroupEffects:
     def release(self) -> Effect:
         """Return the effect of releasing the lease, which removes a task that was cancelled."""
         if self._state.is_head_cancelled:
-            return replace(self.removal_of_first(), is_running=False)
+            return self.removal_of_first()
         return self.start(ends_pause=False)
 
     def removal_of_first(self) -> Effect:
@@ -244,8 +247,16 @@ class GroupEffects:
             return Effect()
         following = self._first[1] if len(self._first) > 1 else None
         effect = self._remove(following, is_first=True)
-        is_running = bool(self._state.view.token)
-        return replace(effect, is_running=is_running, undone=self._get_undone_before_last())
+        view = self._state.view
+        is_moving = view.state in ("due", "leased", "rate-limited") and not view.last_error
+        if is_moving and not self._state.is_head_cancelled:
+            return effect
+        return replace(
+            effect,
+            is_blocking=True,
+            undone=self._get_undone_before_last() if following else (),
+            expired=following if following and has_expired(following) else None,
+        )
 
     def removal(self, details: MessageDetails) -> Effect:
         """Return the effect of skipping or cancelling one of the group's messages."""
@@ -258,97 +269,67 @@ class GroupEffects:
             messages = self._queue.peek(self._group, start=start, limit=2).messages
             if messages and messages[0].id == details.id:
                 following = messages[1] if len(messages) > 1 else None
-                effect = self._remove(following, is_first=False)
-                return replace(effect, is_running=details.state == "running")
+                return self._remove(following, is_first=False)
         is_delayed = details.scheduled is not None and not details.scheduled.is_held
-        effect = self._remove(None, is_first=False, removed_id=details.id)
+        effect = self._remove(None, is_first=False)
         return replace(effect, is_last=is_delayed)
 
     def arrival(self, details: MessageDetails) -> Effect:
         """Return the effect of running a delayed message now, or a finished one again."""
         if not self._is_ordered:
             return Effect()
-        undone = self._base.undone
+        undone = self._undone
         if letter := details.dead_letter:
             undone = tuple(other for other in undone if get_order(other) < get_order(letter))
         is_first = not self._first or self._first[0].id == details.id
-        return replace(
-            self._base,
+        return Effect(
             kind="arrival",
             head=None if is_first else self._first[0],
             obstacle=self._find_obstacle(ends_halt=False, ends_pause=False),
             undone=undone,
         )
 
-    def describe_purge(self, format_call: FormatCall) -> list[str]:
-        """Name the messages that a purge leaves in the group."""
+    def describe_purge(self, format_call: FormatCall) -> str:
+        """Name the messages that a purge deletes, and those that it leaves."""
         view = self._state.view
+        running = view.in_flight + bool(view.token)
         sentences = []
+        if count := count_waiting(view):
+            waiting = _peek(self._queue, self._group, start=running, limit=MAX_NAMED)
+            sentences.append(_("%s will be deleted.") % name_calls(waiting, count, format_call))
         if view.token and self._first:
-            text = _(
-                "%s is running, and keeps the group until it ends. A running task is asked to stop"
-                " and isn't retried, but may still take effect."
-            )
+            text = _("%s is running, and may still take effect.")
             sentences.append(text % format_call(self._first[0]))
-        elif view.token or view.in_flight:
-            text = _(
-                "Running calls aren't deleted. A running task is asked to stop and isn't retried,"
-                " but may still take effect."
-            )
-            sentences.append(text)
+        elif running:
+            sentences.append(_("Running calls may still take effect."))
         if self._delayed:
-            text = ngettext(
-                "The delayed message %(call)s isn't deleted, and will run when it's due unless you"
-                " cancel it.",
-                "%(count)d delayed messages, such as %(call)s, aren't deleted, and will run when"
-                " they are due unless you cancel them.",
-                len(self._delayed),
-            )
-            params = {"call": format_call(self._delayed[0]), "count": len(self._delayed)}
-            sentences.append(text % params)
-        return sentences
+            text = _("New messages will still run, and so will delayed ones, such as %s.")
+            sentences.append(text % format_call(self._delayed[0]))
+        else:
+            sentences.append(_("Messages that join the group later will still run."))
+        return " ".join(sentences)
 
     def _get_undone_before_last(self) -> tuple[DeadLetter, ...]:
         """Leave out the followers of a redriven message, unless another message would pass them."""
         if len(self._first) != 1:
-            return self._base.undone
+            return self._undone
         [head] = self._first
-        return tuple(letter for letter in self._base.undone if get_cause_id(letter) != head.id)
+        return tuple(letter for letter in self._undone if get_cause_id(letter) != head.id)
 
-    def _find_inactive(self) -> Matches | None:
-        if not has_steps(self._group, self._state.view.head_id):
-            return None
-        queue = self._queue
-        query = Query(
-            self._group, MAX_PER_GROUP, max_calls=MAX_GROUP_CALLS, sources=("scheduled", "dead")
-        )
-        codec = conf.get_config(queue.name).codec
-        try:
-            return queue.run(look_up(queue.shards, codec, None, query, queue.skipped))
-        except ServerUnavailable:
-            raise
-        except GroupQueueError:  # A damaged key mustn't keep the operator from acting.
-            return None
-
-    def _remove(
-        self, following: StoredMessage | None, *, is_first: bool, removed_id: str = ""
-    ) -> Effect:
-        return replace(
-            self._base,
+    def _remove(self, following: StoredMessage | None, *, is_first: bool) -> Effect:
+        return Effect(
             kind="removal",
             next=following,
             next_id=following.id if following else "",
-            expired=following if following and has_expired(following) else None,
             is_last=following is None,
             head=self._first[0] if self._first and not is_first else None,
             obstacle=self._find_obstacle(ends_halt=is_first, ends_pause=False),
-            delayed=next((message for message in self._delayed if message.id != removed_id), None),
         )
 
     def _find_obstacle(self, *, ends_halt: bool, ends_pause: bool) -> Obstacle:
         state = self._state
-        if state.is_doomed:
-            return "doomed"
+        if state.is_dead_lettering:
+            return "dead-lettering"
         if state.view.state == "halted" and not ends_halt:
             return "halted"
         if state.is_paused and not ends_pause:
@@ -373,13 +354,16 @@ def read_arrival(queue: Queue, details: MessageDetails) -> Effect:
     return GroupEffects(queue, details.group).arrival(details)
 
 
-def glance_at_skip(queue: Queue, group: GroupView) -> Effect:
-    """Return the effect of a skip for a list's row, without reading the dead letters."""
-    if not has_steps(group.group, group.head_id) or group.width or group.is_started:
-        return Effect()
-    messages = _peek(queue, group.group, start=1, limit=1) if group.depth > 1 else ()
-    following = messages[0] if messages else None
-    return Effect(
+def read_row_skip(queue: Queue, group: GroupView) -> tuple[StoredMessage | None, Effect]:
+    """Return what a list's row would skip, and the effect, without reading the dead letters."""
+    if group.width or group.is_started:
+        return None, Effect()
+    messages = _peek(queue, group.group, start=0, limit=2)
+    head = messages[0] if messages and messages[0].id == group.head_id else None
+    if not has_steps(group.group, group.head_id):
+        return head, Effect()
+    following = messages[1] if len(messages) > 1 else None
+    return head, Effect(
         kind="removal",
         next=following,
         next_id=following.id if following else "",
@@ -392,7 +376,7 @@ def describe_released(queue: Queue, topic: str, errors: ErrorPage, format_call: 
     """Name a few of the messages that wait behind a topic's failed ones."""
     examples = []
     groups = {sample.group: None for kind in errors.overview.kinds for sample in kind.samples}
-    for group in islice(filter(has_steps, groups), MAX_EXAMPLES):
+    for group in islice(filter(has_steps, groups), MAX_NAMED):
         for message in _peek(queue, group, start=0, limit=MAX_EXAMINED):
             if topic not in (message.topic, message.name):
                 params = {"call": format_call(message), "group": printable(group)}
@@ -403,19 +387,67 @@ def describe_released(queue: Queue, topic: str, errors: ErrorPage, format_call: 
     return _("These would run without a failed step, for example: %s.") % ", ".join(examples)
 
 
-def glance_at_start(group: GroupView) -> Effect:
+def get_row_start(group: GroupView) -> Effect:
     """Return the effect of a retry or a resume for a list's row, without reading anything."""
     return Effect(kind="start", next_id=group.head_id)
 
 
-def has_expired(message: StoredMessage | GroupView) -> bool:
-    """Return whether a message, or a group's head, would be dropped instead of running."""
-    return get_expiry_ms(message) <= time.time() * 1000
+def name_calls(messages: Sequence[StoredMessage], total: int, format_call: FormatCall) -> str:
+    """List the first few of `total` messages, as in "charge(17), pack(17) and 5 more"."""
+    names = [format_call(message) for message in messages[: min(total, MAX_NAMED)]]
+    if not names:
+        return ngettext("%d message", "%d messages", total) % total
+    if total > len(names):
+        names.append(_("%s more") % f"{total - len(names):,}")
+    if len(names) == 1:
+        return names[0]
+    return _("%(first)s and %(last)s") % {"first": ", ".join(names[:-1]), "last": names[-1]}
 
 
-def describe_unchecked() -> str:
-    """Say that an earlier step may have failed, because only some dead letters were read."""
-    return _("Only the newest dead letters were checked for an earlier step that stays undone.")
+def find_inactive(queue: PartialQueue, group: str, message_id: str) -> Matches | None:
+    """Find a group's delayed messages and newest dead letters, if its messages are steps."""
+    if not has_steps(group, message_id):
+        return None
+    query = Query(group, MAX_PER_GROUP, max_calls=MAX_GROUP_CALLS, sources=("scheduled", "dead"))
+    codec = conf.get_config(queue.name).codec
+    try:
+        return queue.run(look_up(queue.shards, codec, None, query, queue.skipped))
+    except ServerUnavailable:
+        raise
+    except GroupQueueError:  # A damaged key mustn't keep the operator from acting.
+        return None
+
+
+def read_views(queue: Queue, names: Sequence[str]) -> list[GroupView]:
+    """Read a few groups for a page, which must load even without one of the shards."""
+    flow = queue.shards.run_for_groups(
+        names, lambda prefix, indexes: read_groups(prefix, [names[index] for index in indexes])
+    )
+    try:
+        return queue.run(flow) if names else []
+    except GroupQueueError:
+        return []
+
+
+def read_expiring(queue: Queue, halted: Collection[str]) -> list[GroupView]:
+    """Read halted groups for `warn_about_expired`, for as long as their steps have expiries."""
+    expiring: list[GroupView] = []
+    for names in calls.common.chunked(sorted(halted), MAX_HEADS):
+        found = [view for view in read_views(queue, names) if get_expiry_ms(view) < math.inf]
+        if not found:
+            break
+        expiring += found
+    return expiring
+
+
+def warn_about_expired(halted: Iterable[GroupView]) -> str:
+    """Say whether resuming some groups drops a failed step instead of running it."""
+    expired = [view.group for view in halted if has_expired(view)]
+    text = _(
+        "Failed steps that have expired, such as the one in group %s, will be dropped, and later"
+        " steps will run without them."
+    )
+    return text % printable(min(expired)) if expired else ""
 
 
 def _peek(queue: Queue, group: str, *, start: int, limit: int) -> tuple[StoredMessage, ...]:
@@ -436,6 +468,6 @@ def _decode_state(reply: Any) -> _State:
         explanation.group,
         is_paused=record.rpartition(b"\n")[2].startswith(b"paused"),
         is_stopped=explanation.stopped_since is not None,
-        is_doomed=bool(fields["doomed"]),
+        is_dead_lettering=bool(fields["doomed"]),
         is_head_cancelled=expires_ms == CANCELLED_EXPIRY,
     )

@@ -6,6 +6,7 @@ import datetime
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from enum import StrEnum, auto
 from functools import partial
 
 from groupqueue import conf
@@ -34,7 +35,37 @@ STEPS_PER_SOURCE = 20
 MAX_LOOKUP_CALLS = 30
 
 _DEAD_OUTCOMES = ("dead", "skipped")
-_STARTED_STATES = {"trying": "running", "retried": "retrying", "halted": "halted"}
+
+
+class StepState(StrEnum):
+    """Where a step is or, from HANDLED on, its outcome in the history."""
+
+    OUTBOX = auto()
+    REJECTED = auto()
+    SCHEDULED = auto()
+    WAITING = auto()
+    RUNNING = auto()
+    RETRYING = auto()
+    HALTED = auto()
+    HANDLED = auto()
+    DECLINED = auto()
+    SUPERSEDED = auto()
+    EXPIRED = auto()
+    CANCELLED = auto()
+    DEAD = auto()
+    SKIPPED = auto()
+    UNKNOWN = auto()
+
+    @classmethod
+    def _missing_(cls, _value: object) -> StepState:
+        return cls.UNKNOWN  # A newer release may record other outcomes.
+
+
+_STARTED_STATES = {
+    "trying": StepState.RUNNING,
+    "retried": StepState.RETRYING,
+    "halted": StepState.HALTED,
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,9 +73,7 @@ class Step:
     """One of a group's messages, wherever it is stored."""
 
     id: str
-    state: str
-    """An outcome in the history, or "running", "retrying", "halted", "waiting", "scheduled",
-    "outbox" or "rejected"."""
+    state: StepState
     topic: str
     name: str
     message: StoredMessage | Content | None
@@ -77,6 +106,8 @@ class Story:
     a concurrent group that has started steps, unless one of them is halted."""
     queued: Sequence[Step]
     """The steps on `page`."""
+    remaining: Sequence[Step]
+    """The same, with the cancelled steps that were among or behind them."""
     upcoming: Sequence[Step]
     """The steps that have yet to join the group: those in the outbox, then the delayed ones."""
 
@@ -113,15 +144,19 @@ def read_story(queue: PartialQueue, group: str, *, start: int, with_arguments: b
     # A message that has been redriven, or that moved between these reads, is listed only once.
     finished = _read_finished(queue, related, with_arguments=with_arguments)
     upcoming = {step.id: step for step in _read_upcoming(queue.name, related)}
+    queued = [steps[message.id] for message in messages]
+    ordered = _place_cancelled([*(step for step in finished if step.id not in steps), *queued])
+    first_queued = ordered.index(queued[0]) if queued else len(ordered)
     return Story(
         explanation=explanation,
         failing=failing,
         start=start,
         page=page,
         related=related,
-        finished=[step for step in finished if step.id not in steps],
+        finished=ordered[:first_queued],
         current=current,
-        queued=[steps[message.id] for message in messages],
+        queued=queued,
+        remaining=ordered[first_queued:],
         upcoming=[step for step in upcoming.values() if step.id not in steps],
     )
 
@@ -129,6 +164,18 @@ def read_story(queue: PartialQueue, group: str, *, start: int, with_arguments: b
 def find_group_messages(queue: PartialQueue, group: str) -> RelatedMessages:
     """Find the group's messages in the outbox, the schedule, the dead letters and the history."""
     return find_related(queue, Query(group, STEPS_PER_SOURCE, max_calls=MAX_LOOKUP_CALLS))
+
+
+def _place_cancelled(steps: Sequence[Step]) -> list[Step]:
+    """Move each cancelled step behind those that were enqueued before it, but outlasted it."""
+    ordered: list[Step] = []
+    for step in reversed(steps):
+        position = 0
+        if step.state is StepState.CANCELLED:  # Ids sort by the time of enqueuing.
+            earlier = (index for index, other in enumerate(ordered, 1) if other.id < step.id)
+            position = max(earlier, default=0)
+        ordered.insert(position, step)
+    return ordered
 
 
 def _add_cause(queue: PartialQueue, group: str, related: RelatedMessages) -> RelatedMessages:
@@ -160,14 +207,14 @@ def _explain_halted_message(
     )
 
 
-def _stored_step(message: StoredMessage, state: str, at: datetime.datetime) -> Step:
+def _stored_step(message: StoredMessage, state: StepState, at: datetime.datetime) -> Step:
     return Step(
         id=message.id, state=state, topic=message.topic, name=message.name, message=message, at=at
     )
 
 
 def _waiting_step(message: StoredMessage) -> Step:
-    return _stored_step(message, "waiting", message.published_at)
+    return _stored_step(message, StepState.WAITING, message.published_at)
 
 
 def _read_step(queue: PartialQueue, group: str, message_id: str) -> Step | None:
@@ -183,16 +230,16 @@ def _read_step(queue: PartialQueue, group: str, message_id: str) -> Step | None:
 def _add_head_state(step: Step, head: Explanation) -> Step:
     view = head.group
     if view.state == "scheduled" and view.due_at:
-        return replace(step, state="scheduled", at=view.due_at)
+        return replace(step, state=StepState.SCHEDULED, at=view.due_at)
     if is_halted_by_later_message(view):
         return step
     state = step.state
     if view.state == "halted":
-        state = "halted"
+        state = StepState.HALTED
     elif view.token:
-        state = "running"
+        state = StepState.RUNNING
     elif view.failures:
-        state = "retrying"
+        state = StepState.RETRYING
     return replace(step, state=state, error=view.last_error)
 
 
@@ -204,7 +251,8 @@ def _read_started(
     read = partial(read_queued_statuses, messages=[(group, step.id) for step in steps])
     statuses = queue.run(queue.shards.run_for_group(group, read)) if steps else []
     for step, status in zip(steps, statuses, strict=True):
-        yield replace(step, state=_STARTED_STATES.get(status.state, "waiting"), error=status.error)
+        state = _STARTED_STATES.get(status.state, StepState.WAITING)
+        yield replace(step, state=state, error=status.error)
 
 
 def _read_finished(
@@ -232,7 +280,7 @@ def _read_finished(
 def _history_step(entry: HistoryEntry, message: StoredMessage | None) -> Step:
     return Step(
         id=entry.id,
-        state=entry.outcome,
+        state=StepState(entry.outcome),
         topic=entry.topic,
         name=entry.name,
         message=message if message and message.topic else None,
@@ -242,7 +290,7 @@ def _history_step(entry: HistoryEntry, message: StoredMessage | None) -> Step:
 
 
 def _dead_step(letter: DeadLetter) -> Step:
-    state = "skipped" if letter.reason == "skipped" else "dead"
+    state = StepState.SKIPPED if letter.reason == "skipped" else StepState.DEAD
     step = _stored_step(letter.message, state, letter.died_at)
     return replace(step, error=letter.error, letter=letter)
 
@@ -255,7 +303,7 @@ def _read_upcoming(queue: str, related: RelatedMessages) -> Iterator[Step]:
         content = contents.get(row)
         yield Step(
             id=row.id,
-            state="rejected" if row.rejection else "outbox",
+            state=StepState.REJECTED if row.rejection else StepState.OUTBOX,
             topic=row.topic,
             name=row.topic,
             message=content if content and content.topic else None,
@@ -264,4 +312,4 @@ def _read_upcoming(queue: str, related: RelatedMessages) -> Iterator[Step]:
         )
     for item in related.scheduled:
         if item.message:  # A holding message is stored in its group instead.
-            yield _stored_step(item.message, "scheduled", item.due_at)
+            yield _stored_step(item.message, StepState.SCHEDULED, item.due_at)

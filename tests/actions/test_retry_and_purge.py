@@ -158,7 +158,7 @@ def test_resume_job_ignores_groups_halted_during_prompt(
 def test_purge_keeps_messages_published_during_prompt(
     helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    helper.halt("g")
+    helper.publish("g")
     confirm_after(monkeypatch, lambda: helper.publish("g", "later"))
 
     assert run_cli("purge", "g").code == 0

@@ -121,7 +121,7 @@ def test_submitting_skip_form_twice_skips_only_one_message(
     assert default_client.llen(f"{shard.prefix}:q:order-17") == 2
     (level, text), *_ = get_messages(response)[-1:]
     assert level == "warning"
-    assert "Nothing was changed" in text
+    assert "Nothing was skipped" in text
     assert LogEntry.objects.count() == 1
 
 
@@ -189,7 +189,7 @@ def test_group_page_offers_retry_only_if_it_would_have_an_effect(
 def test_group_page_buttons_perform_and_log_their_actions(
     manager: Client, shard: RedisTransport
 ) -> None:
-    head = halt(shard, UNUSUAL_NAME, messages=3)
+    halt(shard, UNUSUAL_NAME, messages=3)
     queue, escaped, titles = get_queue(), printable(UNUSUAL_NAME), list[str]()
 
     def press(action: str, **data: str) -> str:
@@ -216,7 +216,7 @@ def test_group_page_buttons_perform_and_log_their_actions(
     assert press("purge") == "success"
     assert queue.peek(UNUSUAL_NAME).depth == 0
 
-    assert titles == [f"Message {head}", *[f"Group {escaped}"] * 6]
+    assert titles == [f"Group {escaped}"] * 7
     entries = [
         (entry.action, entry.user, entry.reason) for entry in queue.audit_log(group=UNUSUAL_NAME)
     ]

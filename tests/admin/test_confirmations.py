@@ -37,7 +37,7 @@ def submit_and_run(client: Client, helper: QueueHelper, form: Form) -> None:
 def test_purge_keeps_messages_published_after_page_load(
     manager: Client, helper: QueueHelper
 ) -> None:
-    helper.halt("g")
+    helper.publish("g")
     form = get_page(manager, admin_url("group"), group="g").action("purge", "g")
     helper.publish("g", *range(50))
 

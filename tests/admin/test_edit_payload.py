@@ -77,7 +77,7 @@ def test_payload_is_edited_in_place(
     response = client.post(save.action, save.fields)
     run_until_empty()
 
-    assert f"message/?queue=default&id={first}" in response["Location"]
+    assert "group/?queue=default&group=g" in response["Location"]
     assert [delivery.id for delivery in handled] == [first, second]
     assert handled[0].headers["tenant"] == "a"
     [entry] = get_queue().audit_log()

@@ -180,7 +180,9 @@ def test_dead_letter_page_filters_entries_and_submits_bulk_jobs(
     admin_client.post(redrive.action, redrive.fields)
     [job] = get_queue().jobs()
     assert job.request is not None
-    assert job.request.filter == DeadLetterFilter(entries=(dead_letter.entry,), group="g-2")
+    assert job.request.filter == DeadLetterFilter(
+        entries=(dead_letter.entry,), group="g-2", cutoff=dead_letter.entry
+    )
     _, drop = get_page(admin_client, admin_url("dead"), topic="stock").controls()
     admin_client.post(drop.action, drop.fields)
     [*_, job] = get_queue().jobs()

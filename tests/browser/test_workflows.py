@@ -46,17 +46,17 @@ def test_find_and_retry_halted_group(root: Page, own_site: Site) -> None:
     expect(root.locator("#payload")).to_contain_text('"vat": "1"')
     expect(root.locator("#traceback")).to_contain_text("in invoice")
     root.get_by_role("button", name="Retry group order-of-Smith now").click()
-    expect(root.get_by_text("The message failed and is halted.")).to_be_visible()
+    root.wait_for_url("**/group/*follow=1")
+    expect(root.get_by_text("failed, so this group is halted")).to_be_visible()
 
     own_site.fix("Smith")
     root.get_by_role("button", name="Retry group order-of-Smith now").click()
-    expect(root.get_by_text("The message succeeded.")).to_be_visible()
+    expect(root.get_by_text("No steps are waiting")).to_be_visible()
     assert "group=order-of-Smith" in root.url  # The URL can be shared.
-    root.locator("#details").get_by_role("link", name="order-of-Smith").click()
     expect(root.locator("#log")).to_contain_text("retry")
 
 
-def test_find_a_run_and_run_it_again(root: Page, own_site: Site) -> None:
+def test_find_a_failed_run_and_redrive_it(root: Page, own_site: Site) -> None:
     root.get_by_role("link", name="default", exact=True).first.click()
     root.get_by_role("link", name="Runs", exact=True).click()
     root.get_by_label("Arguments contain").fill("ada@example.com")
@@ -67,12 +67,12 @@ def test_find_a_run_and_run_it_again(root: Page, own_site: Site) -> None:
     expect(root.get_by_text("Last error: RuntimeError: the mailbox is full")).to_be_visible()
 
     own_site.fix("welcome")
-    open_dialog(root, "Run again")
+    open_dialog(root, "Redrive")
     root.locator(":popover-open [type=submit]").click()
 
     expect(root.locator("#result")).to_contain_text("sent to ada@example.com")
     root.get_by_role("link", name="Audit log", exact=True).click()
-    expect(root.locator("#log")).to_contain_text("run-again")
+    expect(root.locator("#log")).to_contain_text("redrive")
 
 
 @pytest.mark.extended

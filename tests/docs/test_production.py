@@ -254,7 +254,7 @@ def _follow_production_page(project: Project, server: Server) -> None:
 
 
 def _follow_admin_page(project: Project) -> None:
-    custom_site = _add_files(project, ADMIN)
+    custom_site = _add_files(project, DOCS / "reference/admin.md")
     hosts = '# mysite/settings.py, at the end\nALLOWED_HOSTS = ["testserver"]\n'
     project.write(Block("python", hosts))
     create_site = "from django.contrib.admin import AdminSite\nsite = AdminSite()\n"

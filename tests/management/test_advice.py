@@ -194,6 +194,7 @@ def test_stats_estimates_beyond_the_listed_groups(
 ) -> None:
     for module in (stats, message_counts):
         monkeypatch.setattr(module, "GROUPS_PER_LIST", 2)
+    monkeypatch.setattr(message_counts, "MAX_HELD", 2)
     for number in range(3):
         helper.park(f"parked-{number}")
     assert "estimated" not in run_cli("stats").stdout
@@ -254,7 +255,7 @@ def test_purge_says_that_a_halted_group_continues(
 ) -> None:
     halt_order(helper)
 
-    assert "will run" in read_prompt(monkeypatch, *arguments)
+    assert re.search("will (still )?run", read_prompt(monkeypatch, *arguments))
     assert "will run" in run_cli(*arguments, "--yes").stdout
     [later] = helper.publish("order")
     assert helper.claim().id == later
@@ -266,21 +267,6 @@ def test_cancel_topic_says_that_groups_continue(
     halt_order(helper)
 
     assert "will run without them" in read_prompt(monkeypatch, "cancel-topic", "charge")
-
-
-@pytest.mark.parametrize(
-    "arguments", [("purge", "a"), ("purge", "--all"), ("drop", "--all"), ("cancel-topic", "note")]
-)
-def test_prompt_says_that_arguments_can_remain(
-    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch, arguments: tuple[str, str]
-) -> None:
-    helper.dead_letter("dead")
-    helper.publish("a")
-
-    prompt = read_prompt(monkeypatch, *arguments)
-
-    assert "drop-results" in prompt
-    assert "permanently" not in prompt.lower()
 
 
 # Outcomes --------------------------------------------------------------------------------

@@ -7,6 +7,9 @@ action decides what to say, or when to refuse. A failed check's number is that o
 2. A running call keeps its group and its true result, unless its lease is released.
 3. An action applies to what the page showed, or refuses.
 4. Every halted group is listed.
+5. A redrive leaves the steps that wait for a dead letter, and no others, unless the operator picked
+   them and was warned.
+6. Every warning is true.
 """
 
 from __future__ import annotations
@@ -39,8 +42,13 @@ WEIGHTS = {
     "release": 1, "reschedule": 1, "run-again": 1, "drop": 1,
 }  # fmt: skip
 
+_PROMPTING = ("skip", "cancel", "purge")
 _NAMES_NEXT = re.compile(r"(?:The next one is|starting with) ")
-_UNDONE = re.compile(r"earlier step|failed step")
+_UNDONE = re.compile(
+    r"(\S+) (?:is a dead letter and stays|and other steps are dead letters and stay) undone"
+)
+_PASSES = "will run without an earlier step"
+_LEFT = re.compile(r"still a dead letter: (\d+)")
 _NOTHING_STARTS = "Nothing will start"
 
 
@@ -50,16 +58,18 @@ class GroupState(NamedTuple):
     queued: list[str]
     """The ids of its messages, including a running one."""
     dead: list[str]
+    causes: dict[str, str]
+    """For each dead letter that was set aside, the failure that it waited for."""
     running: str
     is_held: bool
     is_halted: bool
-    is_doomed: bool
+    is_dead_lettering: bool
 
     @property
     def next(self) -> str:
         """The message that starts next if the operator does nothing more, or ""."""
         waiting = self.queued[bool(self.running) :]
-        return waiting[0] if waiting and not (self.is_held or self.is_doomed) else ""
+        return waiting[0] if waiting and not (self.is_held or self.is_dead_lettering) else ""
 
 
 State = dict[str, GroupState]
@@ -116,10 +126,10 @@ class Operator:
             self.click: 10,
             self.open_page: 2,
             self.click_outdated: 4,
-            self.run_command: 3,
+            self.run_command: 6,
         }
         if not is_nested:
-            has_work = any(group.next or group.is_doomed for group in self.read().values())
+            has_work = any(group.next or group.is_dead_lettering for group in self.read().values())
             moves |= {self.work: 12 if has_work else 0, self.deploy: 1, self.enqueue_more: 2}
             if self.lose_data:
                 moves[self.lose] = 2
@@ -222,11 +232,14 @@ class Operator:
             ("errors", {}),
             ("errors", {}),
             ("dead", {"topic": f"tests.jobs.{self.generator.choice(STEPS)}"}),
+            ("dead", {}),
             ("groups", {"order": "held"}),
             ("scheduled", {}),
         ]
         name, params = self.generator.choice(pages)
         page = get_page(self.client, admin_url(name), **params)
+        for form in page.forms:
+            self.check_warnings(" ".join(form.text.split()), state)
         return [Click(form, state) for form in page.forms if form.name() in WEIGHTS]
 
     def click(self) -> None:
@@ -250,6 +263,7 @@ class Operator:
         text = " ".join(form.text.split())
         self.trace.append(f"click {form.name()} {unquote(form.fields['group'])}: {text}")
         before = self.read()
+        job_count = len(get_queue().jobs())
         self.client.post(form.action, form.fields)
         if form.name() in ("redrive", "drop"):
             self.run_jobs()
@@ -257,20 +271,26 @@ class Operator:
             self.tasks.promote()
         after = self.read()
         self.check_action(form.name(), text, click.shown, before, after)
-        if form.name() == "redrive" and form.fields["count"]:
+        if form.name() == "redrive" and (jobs := get_queue().jobs()[job_count:]):
             moved = sum(len(before[group].dead) - len(after[group].dead) for group in after)
-            assert moved in (0, int(form.fields["count"])), "3: only some were redriven"
+            assert moved == jobs[0].done, "the job miscounted"
+            if "entry=" in form.fields["wanted"]:
+                assert moved + jobs[0].failed == int(form.fields["count"]), "3: some were missed"
+            if _PASSES in text:
+                assert not jobs[0].failed, "5: it left what the operator had picked"
 
         log = get_queue().audit_log(limit=1)
         self.client.post(form.action, form.fields)
         assert get_queue().audit_log(limit=1) == log, "a repeated form was logged again"
 
     def run_command(self) -> None:
-        """Run a subcommand at a terminal. Something else may happen during its prompt."""
+        """Run a subcommand, in a script or at a terminal."""
         shown = self.read()
         group = self.generator.choice(sorted(shown))
         commands = [
             ["redrive", "--topic", f"tests.jobs.{self.generator.choice(STEPS)}"],
+            ["redrive", "--reason", "group"],
+            ["redrive", "--all"],
             ["retry", group],
             ["resume", group],
         ]
@@ -279,11 +299,28 @@ class Operator:
             commands.append(["cancel", self.generator.choice(queued)])
             commands.append(["purge", group])
         command = self.generator.choice(commands)
-        self.trace.append(f"run {' '.join(command[:2])}")
+        self.trace.append(f"run {' '.join(command)}")
+        if self.generator.random() < 0.5:
+            before, text = self.run_at_terminal(command, shown)
+        else:
+            result = run_cli(*command, *["--yes"] * (command[0] in _PROMPTING))
+            assert result.code in (0, 1), result
+            before, text = shown, result.stdout + result.stderr
+        text = " ".join(text.split())
+        self.trace.append(f"  output: {text}")
+        after = self.read()
+        self.check_warnings(text, shown)
+        self.check_action(command[0], text, shown, before, after)
+        if command[0] == "redrive":
+            self.check_left(command[-1], text, after)
+
+    def run_at_terminal(self, command: list[str], shown: State) -> tuple[State, str]:
+        """Return the state after any prompt, and that prompt or else the warnings."""
         states = [shown]
         stderr = Terminal()
 
         def answer(*_: object) -> str:
+            assert command[0] in _PROMPTING, "a script would hang at this prompt"
             prompts.append(stderr.getvalue())
             if self.generator.random() < 0.3:
                 self.click()
@@ -297,9 +334,7 @@ class Operator:
                 call_command("group_queues", *command, stdout=io.StringIO(), stderr=stderr)
             except CommandError as error:
                 self.trace.append(f"  refused: {error}")
-        text = " ".join("".join(prompts).split())
-        self.trace.append(f"  prompt: {text}")
-        self.check_action(command[0], text, shown, states[-1], self.read())
+        return states[-1], "".join(prompts) or stderr.getvalue()
 
     def run_jobs(self) -> None:
         queue = get_queue()
@@ -328,10 +363,15 @@ class Operator:
             state[group] = GroupState(
                 queued=[message.id for message in messages],
                 dead=[message.id for message in dead],
+                causes={
+                    letter.message.id: letter.error.split()[-1]
+                    for letter in letters
+                    if letter.group == group and letter.reason == "group"
+                },
                 running=view.head_id if view.token else "",
                 is_held=view.held_since is not None,
                 is_halted=view.state == "halted",
-                is_doomed="will be dead-lettered" in explanation.reason,
+                is_dead_lettering="will be dead-lettered" in explanation.reason,
             )
         return state
 
@@ -355,14 +395,9 @@ class Operator:
                 self.check_undone(text, new.next, new)
             elif name in ("run-again", "reschedule"):
                 for message_id in set(new.queued) - set(old.queued):
-                    if name == "reschedule" or not self.is_rerun_of_dead_letter(text):
-                        self.check_undone(text, message_id, new)
+                    self.check_undone(text, message_id, new)
             elif name in ("skip", "cancel"):
                 self.check_removal(text, group, shown[group], old, new)
-
-    def is_rerun_of_dead_letter(self, text: str) -> bool:
-        """Such a call takes the place of its dead letter, so later ones aren't earlier steps."""
-        return "Its dead letter is kept" in text
 
     def check_removal(
         self, text: str, group: str, shown: GroupState, old: GroupState, new: GroupState
@@ -371,19 +406,57 @@ class Operator:
         assert not (stays_held and _NAMES_NEXT.search(text)), "1: it named a task, but none starts"
         if _NOTHING_STARTS in text:
             assert not new.next, "1: a task starts, although the dialog said that none would"
-        if new.next and new.next != old.next:
+        if old.is_halted and new.next:
             assert self.is_named(new.next, text), "1: the dialog didn't name the task that starts"
-            if not new.running:  # Otherwise, that call may yet fail.
-                self.promises[group] = new.next
+            self.promises[group] = new.next
             self.check_undone(text, new.next, old)
+        elif new.next:
+            assert "will run without" in text, "1: the dialog didn't say that later tasks run"
 
     def check_redrive(self, text: str, old: GroupState, new: GroupState) -> None:
         for message_id in set(old.dead) - set(new.dead):
-            self.check_undone(text, message_id, new)
+            if old.causes.get(message_id) in new.dead:
+                assert _PASSES in text, "5: a step has passed its failure"
+
+    def check_left(self, criterion: str, text: str, state: State) -> None:
+        """Check the dead letters that match the last argument of a redrive, but remain."""
+        left = 0
+        for group in state.values():
+            for message_id in group.dead:
+                step, _number = self.calls[message_id]
+                reason = "group" if message_id in group.causes else ""
+                if criterion in ("--all", reason, f"tests.jobs.{step}"):
+                    assert self.may_wait(message_id, group), "5: a step was left for no reason"
+                    left += 1
+        assert sum(map(int, _LEFT.findall(text))) == left, "6: the number left is wrong"
+        if any(group.causes for group in state.values()):
+            assert "drop --" not in text, "it advised deleting steps that have never run"
+
+    def may_wait(self, message_id: str, group: GroupState) -> bool:
+        if message_id not in group.causes:
+            return False
+        return group.causes[message_id] in group.dead or self.follows_dead(message_id, group)
+
+    def follows_dead(self, message_id: str, group: GroupState) -> bool:
+        ids = list(self.calls)
+        if self.overtakers.intersection([message_id, *group.dead]):
+            return bool(set(group.dead) - {message_id})
+        return any(ids.index(dead) < ids.index(message_id) for dead in group.dead)
+
+    def check_warnings(self, text: str, state: State) -> None:
+        dead = {key: group for group in state.values() for key in group.dead}
+        for call in _UNDONE.findall(text):
+            assert any(self.is_named(key, call) for key in dead), f"6: {call} isn't a dead letter"
+        if _PASSES in text:
+            calls = text.partition(_PASSES)[0].rpartition(". ")[2]
+            named = [key for key in dead if self.is_named(key, calls)]
+            assert any(self.may_wait(key, dead[key]) for key in named), "6: no step is passed"
+        assert "expired" not in text, "6: nothing can expire"
 
     def check_purge(self, text: str, shown: GroupState, old: GroupState, new: GroupState) -> None:
         assert set(old.queued) - set(new.queued) <= set(shown.queued), "3: it deleted newer tasks"
-        assert "elayed" in text, "1: the dialog didn't mention delayed tasks"
+        assert not (old.is_halted and new.next), "3: it let a newer task pass a failed one"
+        assert re.search("will (still )?run", text), "1: it didn't mention later tasks"
 
     def check_undone(self, text: str, message_id: str, state: GroupState) -> None:
         ids = list(self.calls)

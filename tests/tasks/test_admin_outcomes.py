@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shlex
 from html import unescape
 from typing import Any
 
@@ -80,7 +79,7 @@ def test_dialogs_of_a_halted_task_name_the_next_one(jobs: Any, admin_client: Cli
     dialog = get_dialog(waiting_page, "cancel")
     assert "Nothing will start now, because the group is halted at charge(17)." in dialog
     assert 'If that changes, charge(17, "again") and' in dialog
-    assert CONTINUES in get_dialog(group_page, "purge")
+    assert "will still run" in get_dialog(group_page, "purge")
     assert CONTINUES in get_dialog(topic_page, "cancel-topic")
     assert "ship(17) in order-17" in get_dialog(topic_page, "cancel-topic")
 
@@ -124,7 +123,7 @@ def test_ungrouped_task_releases_nothing(jobs: Any, admin_client: Client) -> Non
 
 @pytest.mark.parametrize("has_run", [False, True])
 @pytest.mark.parametrize("action", ["cancel", "purge", "drop"])
-def test_command_in_a_dialog_erases_the_arguments(
+def test_drop_results_erases_the_arguments_of_a_removed_task(
     jobs: Any, admin_client: Client, action: str, *, has_run: bool
 ) -> None:
     charge = jobs.charge.enqueue(17, "card-4242")
@@ -132,9 +131,6 @@ def test_command_in_a_dialog_erases_the_arguments(
         run_until_empty(raise_errors=False)
     if action == "drop":
         get_queue().skip("order-17", charge.id)
-    name = "group" if action == "purge" else "message"
-    page = get_page(admin_client, admin_url(name), id=charge.id, group="order-17")
-    [command] = re.findall("“group_queues (.*)”", get_dialog(page, action))
     targets = {"cancel": charge.id, "purge": "order-17", "drop": "--all"}
     assert run_cli(action, targets[action], "--yes").code == 0
 
@@ -142,7 +138,7 @@ def test_command_in_a_dialog_erases_the_arguments(
         return "card-4242" in get_page(admin_client, admin_url("message"), id=charge.id).html
 
     assert is_visible()
-    assert run_cli(*shlex.split(command), "--yes").code == 0
+    assert run_cli("drop-results", "--older-than=0", "--yes").code == 0
     assert not is_visible()
 
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import io
 import sys
-import time
 from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any
@@ -17,12 +16,12 @@ import redis
 from django.contrib.messages import get_messages
 from django.core.management import CommandError, call_command
 from django.test import Client
-from django.urls import reverse
 
 from groupqueue import BulkJob, DeadLetterFilter, conf, get_queue, publish
 from groupqueue.core import calls
-from groupqueue.core.inspection import recent_dead_letters, redrive_preview
-from groupqueue.reports import effects, undone_groups
+from groupqueue.core.inspection import message_counts, recent_dead_letters, stored_messages
+from groupqueue.management.subcommands import stats
+from groupqueue.reports import effects
 from groupqueue.testing import run_until_empty
 from groupqueue.transport import flows
 from support.servers import wait_for_next_ms
@@ -139,6 +138,15 @@ def answer(monkeypatch: pytest.MonkeyPatch, reply: str, *arguments: str) -> str:
     return stderr.getvalue()
 
 
+def pass_two_hours(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Bring expiries forward, since Redis's clock can't be changed."""
+    for module in ("core.inspection.dead_letter_reader", "reports.message_details.base"):
+        monkeypatch.setattr(
+            f"groupqueue.{module}.get_expiry_ms",
+            lambda message: stored_messages.get_expiry_ms(message) - 7_200_000,
+        )
+
+
 # Redriving -------------------------------------------------------------------------------
 
 
@@ -155,7 +163,7 @@ def test_followers_belong_to_the_row_of_their_failure(open_shop: Any) -> None:
     kinds = run_cli("errors", "--json").document["dead_letters"]["kinds"]
     assert sum(kind["count"] for kind in kinds) == 12
     [form] = shop.forms("redrive", "errors")
-    assert "charge (4), tests.jobs.pack (4), tests.jobs.ship (4)" in form.text
+    assert "charge(0), pack(0), ship(0) and 9 more" in form.text
     shop.submit(form)
     shop.work()
 
@@ -169,9 +177,7 @@ def test_page_of_a_failure_redrives_its_followers_too(open_shop: Any) -> None:
     charge, _pack, ship = shop.order()
     shop.work("charge")
 
-    assert "an earlier step, charge(17)," in shop.form("redrive", "message", id=ship.id).text
-    assert "An earlier step, charge(17)," in shop.form("run-again", "message", id=ship.id).text
-    assert "earlier step" not in shop.form("run-again", "message", id=charge.id).text
+    assert "ship(17) will run without" in shop.form("redrive", "message", id=ship.id).text
     shop.submit(shop.form("redrive", "message", id=charge.id))
 
     assert shop.work() == ["charge", "pack", "ship"]
@@ -189,35 +195,107 @@ def test_separate_redrives_keep_their_order_across_losses(
     for number, step in enumerate((*steps, "none")):
         if number in losses:
             shop.lose_data()
-        run_cli("redrive", "--topic", f"tests.jobs.{step}")
+        get_queue().redrive(DeadLetterFilter(topic=f"tests.jobs.{step}"))
 
     assert shop.work() == ["charge", "pack", "ship"]
 
 
-def test_followers_of_a_deleted_failure_come_with_a_warning(open_shop: Any) -> None:
+def test_deleting_a_failure_frees_its_followers(open_shop: Any) -> None:
     shop = open_shop("dead_letter_group")
     shop.order()
     shop.work("charge")
     outdated = shop.form("redrive", "errors", topic="tests.jobs.charge")
-    outdated_list = shop.form("redrive", "dead", group="order-17")
     get_queue().drop(DeadLetterFilter(topic="tests.jobs.charge"))
 
     assert "Nothing was redriven" in shop.submit(outdated)
-    assert "Nothing was redriven" in shop.submit(outdated_list)
-
-    assert shop.work() == []
-    assert "isn't known to have succeeded" in shop.form("redrive", "errors", start="0").text
+    assert run_cli("redrive", "--all").stderr == ""
+    assert shop.work() == ["pack", "ship"]
 
 
-def test_followers_of_a_repaired_failure_need_no_warning(open_shop: Any) -> None:
+@pytest.mark.parametrize("options", [(), ("--to-tail",), ("--background",)])
+def test_redrive_leaves_the_followers_of_a_repeated_failure(
+    open_shop: Any, monkeypatch: pytest.MonkeyPatch, options: tuple[str, ...]
+) -> None:
+    monkeypatch.setattr(recent_dead_letters, "MAX_READ_PER_CALL", 1)
+    shop = open_shop("dead_letter_group")
+    shop.order(17)
+    shop.order(18)
+    shop.work("charge")
+    advice = run_cli("redrive", "--topic", "tests.jobs.charge").stdout
+    assert ("--reason group" in advice, "drop" in advice) == (True, False)
+    get_queue().pause("order-18")
+    shop.work("charge")
+    get_queue().resume("order-18")
+
+    output = run_cli("redrive", "--reason", "group", *options).stderr
+    shop.run_jobs()
+    shop.work()
+
+    assert shop.jobs.calls == [("charge", 18), ("pack", 18), ("ship", 18)]
+    output += get_page(shop.client, admin_url("jobs")).html
+    assert "dead letter: 2, such as in group order-17" in output
+    assert "select their entries" in output
+    run_cli("redrive", "--all", *options)
+    shop.run_jobs()
+    assert shop.work() == ["charge", "pack", "ship"]
+
+
+@pytest.mark.parametrize("followers", [2, 4], ids=["one call", "several calls"])
+def test_failure_just_before_the_script_holds_its_followers_back(
+    open_shop: Any, monkeypatch: pytest.MonkeyPatch, followers: int
+) -> None:
+    monkeypatch.setattr(calls.dead_letters, "MAX_REDRIVEN_PER_CALL", 3)
+    shop = open_shop("dead_letter_group")
+    shop.jobs.charge.enqueue(17)
+    for _ in range(followers):
+        shop.jobs.ship.enqueue(17)
+    shop.work("charge")
+    run_cli("redrive", "--topic", "tests.jobs.charge")
+    build_call = calls.dead_letters.redrive
+
+    def fail_first(*args: Any, **kwargs: Any) -> Any:
+        shop.work("charge")
+        return build_call(*args, **kwargs)
+
+    monkeypatch.setattr(calls.dead_letters, "redrive", fail_first)
+
+    result = run_cli("redrive", "--reason", "group", "--json")
+
+    assert (result.code, result.document["left"]) == (1, followers)
+    assert get_queue().explain("order-17").state == "empty"
+
+
+def test_follower_waits_for_its_own_chain_but_not_for_an_older_failure(open_shop: Any) -> None:
+    shop = open_shop("dead_letter_group")
+    get_queue().skip("order-17", shop.jobs.notify.enqueue(17).id)
+    wait_for_next_ms(shop.helper.client)
+    wait_for_next_ms(shop.helper.client)
+    shop.order()
+    shop.work("charge")
+    shop.lose_data()
+
+    def redrive(step: str, *broken: str) -> Any:
+        run_cli("redrive", "--topic", f"tests.jobs.{step}")
+        return shop.work(*broken)
+
+    assert redrive("charge") == ["charge"]
+    assert redrive("ship") == []
+    assert redrive("pack", "pack") == []
+    assert redrive("ship") == []
+    assert redrive("pack") + redrive("ship") == ["pack", "ship"]
+
+
+def test_follower_does_not_overtake_a_failure_that_lost_its_place(open_shop: Any) -> None:
     shop = open_shop("dead_letter_group")
     shop.order()
     shop.work("charge")
+    wait_for_next_ms(shop.helper.client)
+    run_cli("redrive", "--topic", "tests.jobs.charge", "--to-tail")
+    shop.work("charge")
 
-    assert "2 later steps" in run_cli("redrive", "--topic", "tests.jobs.charge").stderr
+    run_cli("redrive", "--all")
+
     assert shop.work() == ["charge"]
-
-    assert "without it" not in shop.form("redrive", "dead", group="order-17").text
 
 
 def test_job_leaves_a_group_whose_earlier_step_fails_again_first(open_shop: Any) -> None:
@@ -251,7 +329,7 @@ def test_slow_redrive_leaves_a_group_whose_earlier_step_fails_again_first(
 
     result = run_cli("redrive", "--reason", "group", "--per-second", "1", *options)
 
-    assert "an earlier step has failed again" in result.stderr
+    assert "an earlier step is still a dead letter" in result.stderr
     assert shop.work() == []
     assert get_queue().dead_letters().total == 6
 
@@ -272,29 +350,27 @@ def test_job_to_the_tail_leaves_the_followers_of_a_new_failure(open_shop: Any) -
     assert queue.dead_letters().total == 3
 
 
-def test_outdated_redrive_is_refused_beside_old_dead_letters(
+def test_followers_of_an_unscanned_failure_get_no_row(
     open_shop: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shop = open_shop("dead_letter_group")
-    for _ in range(2):
-        shop.jobs.ship.enqueue(17)
-        shop.work("ship")
     shop.order()
     shop.work("charge")
-    run_cli("redrive", "--topic", "tests.jobs.charge")
     monkeypatch.setattr(recent_dead_letters, "MAX_SCANNED", 2)
     monkeypatch.setattr(recent_dead_letters, "MIN_SCANNED_PER_SHARD", 2)
-    form = shop.form("redrive", "dead", reason="group")
-    assert "Only the newest" in form.text
-    shop.work("charge")
 
-    assert "Nothing was redriven" in shop.submit(form)
+    assert shop.forms("redrive", "errors") == []
+    assert "not listed: 2 later steps" in run_cli("errors").stdout
+    form = shop.form("redrive", "dead", start="0")
+    assert "without" not in form.text
+    shop.submit(form)
+    assert shop.work() == ["charge", "pack", "ship"]
 
 
 def test_redrive_of_a_repeated_failure_leaves_no_gap_in_its_followers(
     open_shop: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(redrive_preview, "MAX_PER_GROUP", 2)
+    monkeypatch.setattr(effects, "MAX_PER_GROUP", 2)
     shop = open_shop("dead_letter_group")
     charge, _pack, _ship = shop.order()
     shop.jobs.ship.enqueue(17)
@@ -320,7 +396,7 @@ def test_group_page_names_the_cause_of_many_followers(open_shop: Any) -> None:
     assert "Review and redrive" in html
     shop.jobs.pack.enqueue(17)
     get_queue().pause("order-17")
-    assert "An earlier step, charge(17), and others" in shop.form("resume").text
+    assert "charge(17) and other steps" in shop.form("resume").text
 
 
 def test_followers_are_not_earlier_steps_than_their_cause(open_shop: Any) -> None:
@@ -330,26 +406,80 @@ def test_followers_are_not_earlier_steps_than_their_cause(open_shop: Any) -> Non
     run_cli("redrive", "--topic", "tests.jobs.charge")
     get_queue().pause("order-17")
 
-    assert "earlier step" not in shop.form("resume").text + shop.form("skip").text
+    assert "undone" not in shop.form("resume").text + shop.form("skip").text
     shop.jobs.ship.enqueue(17)
-    assert "An earlier step, pack(17)," in shop.form("resume").text
+    assert "pack(17) and other steps" in shop.form("resume").text
 
 
-def test_redrive_command_only_asks_a_person_about_passing_a_step(
-    open_shop: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize("source", ["admin", "command"])
+def test_only_a_selected_entry_passes_its_failure(open_shop: Any, source: str) -> None:
     shop = open_shop("dead_letter_group")
     shop.order()
     shop.work("charge")
+    entry = get_queue().dead_letters(DeadLetterFilter(topic="tests.jobs.ship")).letters[0].entry
+    for page in ("errors", "dead"):
+        shop.submit(shop.form("redrive", page, topic="tests.jobs.ship"))
+    assert shop.work() == []
 
-    output = answer(monkeypatch, "n\n", "redrive", "--topic", "tests.jobs.ship")
-    assert "an earlier step, tests.jobs.charge" in output
-    assert get_queue().dead_letters().total == 3
-    script = run_cli("redrive", "--topic", "tests.jobs.ship")
-    assert (script.code, "an earlier step" in script.stderr) == (0, True)
-    assert "[y/N]" not in answer(monkeypatch, "", "redrive", "--all")
+    if source == "admin":
+        forms = get_page(shop.client, admin_url("dead"), action="redrive", selected=entry).forms
+        [form] = (form for form in forms if form.name() == "redrive")
+        assert "ship(17) will run without" in form.text
+        shop.submit(form)
+    else:
+        run_cli("redrive", entry)
 
-    assert shop.work() == ["charge", "pack", "ship"]
+    assert shop.work() == ["ship"]
+
+
+@pytest.mark.parametrize("has_expired", [False, True])
+def test_dead_letter_runs_in_one_way_and_only_once(
+    open_shop: Any, monkeypatch: pytest.MonkeyPatch, *, has_expired: bool
+) -> None:
+    shop = open_shop()
+    charge = shop.jobs.charge.using(expires_in=3600).enqueue(17)
+    shop.work("charge")
+    shop.submit(shop.form("skip"))
+    if has_expired:
+        pass_two_hours(monkeypatch)
+
+    offered = [
+        name for name in ("redrive", "run-again") if shop.forms(name, "message", id=charge.id)
+    ]
+    assert offered == ["run-again" if has_expired else "redrive"]
+    shop.submit(shop.form(offered[0], "message", id=charge.id))
+
+    assert shop.work() == ["charge"]
+    assert "undone" not in get_page(shop.client, admin_url("group"), group="order-17").html
+
+
+def test_run_again_keeps_a_dead_letter_only_for_scripts(open_shop: Any) -> None:
+    shop = open_shop("dead_letter")
+    pack = shop.jobs.pack.enqueue(18)
+    charge = shop.jobs.charge.enqueue(17)
+    shop.work("charge")
+
+    assert "dead letter remains" in run_cli("run-again", charge.id, "--yes").stderr
+    assert (shop.work(), get_queue().dead_letters().total) == (["charge"], 1)
+
+    form = shop.form("run-again", "message", id=pack.id)
+    form.fields.update(id=charge.id, back_group="order-17")  # As if its page had missed the letter.
+    shop.submit(form)
+    assert (shop.work(), get_queue().dead_letters().total) == (["charge"], 0)
+
+
+def test_redrive_leaves_an_expired_failure_with_its_followers(
+    open_shop: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop = open_shop("dead_letter_group")
+    shop.jobs.charge.using(expires_in=3600).enqueue(17)
+    shop.jobs.ship.enqueue(17)
+    shop.work("charge")
+    pass_two_hours(monkeypatch)
+
+    for options in (["--all"], ["--topic", "tests.jobs.charge"]):
+        assert "expired" in run_cli("redrive", *options).stderr
+    assert get_queue().dead_letters().total == 2
 
 
 def test_redrive_keeps_a_halted_group_listed(open_shop: Any) -> None:
@@ -423,7 +553,7 @@ def test_purge_leaves_running_messages(open_shop: Any, width: int | None) -> Non
     leases = queue.perform(calls.worker.fetch(prefix, "worker", [], 2, visibility_ms=60_000)).leases
 
     assert f"a worker is handling them: {len(leases)}" in shop.submit(shop.form("purge"))
-    assert run_cli("purge", "order-17", "--yes").code == 1
+    assert run_cli("purge", "order-17", "--yes").code == 0
 
     assert [message.id for message in queue.peek("order-17").messages] == ids[: len(leases)]
     assert run_cli("doctor", "--json").document["queues"][0]["faults"] == []
@@ -475,8 +605,8 @@ def test_purge_dialog_names_a_delayed_step(open_shop: Any, monkeypatch: pytest.M
     shop.order()
     publish("remind", 17, group="order-17", delay="1h")
 
-    assert "The delayed message remind 17 isn't deleted" in shop.form("purge").text
-    assert "The delayed message remind (" in answer(monkeypatch, "n\n", "purge", "order-17")
+    assert "delayed ones, such as remind 17" in shop.form("purge").text
+    assert "delayed ones, such as remind (" in answer(monkeypatch, "n\n", "purge", "order-17")
 
 
 def test_cancelling_a_task_spares_calls_that_are_newer_than_the_page(open_shop: Any) -> None:
@@ -555,34 +685,89 @@ def test_outdated_release_is_refused_if_it_would_now_start_another_task(
     assert ("Nothing was changed" in output, state) == (True, "leased")
 
 
-@pytest.mark.parametrize("action", ["start", "resume-topic", "retry-topic"])
-def test_letting_many_groups_continue_warns_about_an_earlier_step(
-    open_shop: Any, monkeypatch: pytest.MonkeyPatch, action: str
+@pytest.mark.parametrize("step", ["charge", "notify"], ids=["halted", "retrying"])
+@pytest.mark.parametrize("waiting", [0, 1])
+def test_outdated_purge_does_not_release_a_new_step(
+    open_shop: Any, step: str, waiting: int
 ) -> None:
     shop = open_shop()
-    queue = get_queue()
-    for number in (17, 18):
-        charge = shop.jobs.charge.enqueue(number)
-        queue.skip(f"order-{number}", charge.id)
-    shop.jobs.notify.enqueue(17)
-    url, params = admin_url("topic"), {"topic": "tests.jobs.notify"}
-    if action == "start":
-        queue.stop()
-        url, params = reverse("admin:groupqueue_groupqueue_changelist"), {}
-    elif action == "resume-topic":
-        queue.pause_topic("tests.jobs.notify")
-    shop.work("notify")
+    failed = getattr(shop.jobs, step).enqueue(17)
+    for _ in range(waiting):
+        shop.jobs.pack.enqueue(17)
+    shop.work(step)
+    form = shop.form("purge")
+    ship = shop.jobs.ship.enqueue(17)
 
-    warning = "In group order-17, an earlier step is a dead letter"
-    [form] = (form for form in get_page(shop.client, url, **params).forms if form.name() == action)
-    assert warning in form.text
-    assert warning in answer(monkeypatch, "n\n", action, *params.values())
-    assert warning in run_cli(action, *params.values()).stderr
+    assert ("failed message was kept" if waiting else "Nothing was deleted") in shop.submit(form)
+
+    assert shop.work() == []
+    shop.lose_data()
+    assert [message.id for message in get_queue().peek("order-17").messages] == [failed.id, ship.id]
+    assert f"{step}(17) and ship(17) will be deleted" in shop.form("purge").text
 
 
-def test_list_sends_the_operator_to_a_group_whose_earlier_step_is_undone(
-    open_shop: Any, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_new_step_only_prevents_cancelling_a_failed_one(
+    open_shop: Any, *, has_failed: bool
 ) -> None:
+    shop = open_shop()
+    charge = shop.jobs.charge.enqueue(17)
+    form = shop.form("cancel", "message", id=charge.id)
+    shop.jobs.ship.enqueue(17)
+    if has_failed:
+        shop.work("charge")
+
+    assert ("Nothing was changed" if has_failed else "Cancelled") in shop.submit(form)
+
+
+def test_cancelled_step_keeps_its_place(open_shop: Any) -> None:
+    shop = open_shop()
+    _charge, pack, _ship = results = shop.order()
+    shop.work("charge")
+    assert "<h3>Cancel pack(17)" in get_page(shop.client, admin_url("message"), id=pack.id).html
+    run_cli("cancel", pack.id, "--yes")
+
+    for _state in ("halted", "finished"):
+        html = get_page(shop.client, admin_url("group"), group="order-17").html
+        steps = html.partition('id="steps"')[2]
+        positions = [steps.index(f";id={result.id}") for result in results]
+        assert positions == sorted(positions)
+        get_queue().retry("order-17")
+        shop.work()
+
+
+def test_retry_stays_on_the_page_of_the_group(open_shop: Any) -> None:
+    shop = open_shop()
+    shop.order()
+    shop.work("charge")
+    form = shop.form("retry")
+
+    url = shop.client.post(form.action, form.fields)["Location"]
+    shop.work("pack")
+
+    assert "pack(17) failed, so this group is halted" in shop.client.get(url).content.decode()
+
+
+@pytest.mark.parametrize("max_held", [3, 4])
+def test_stats_counts_all_messages_of_halted_groups_as_blocked(
+    open_shop: Any, monkeypatch: pytest.MonkeyPatch, max_held: int
+) -> None:
+    for module in (message_counts, stats):
+        monkeypatch.setattr(module, "GROUPS_PER_LIST", 2)
+    monkeypatch.setattr(message_counts, "MAX_HELD", max_held)
+    shop = open_shop()
+    for number in range(4):
+        shop.order(number)
+    shop.work("charge")
+    shop.order(17)
+
+    output = run_cli("stats").stdout
+
+    assert "3 waiting, 0 retrying, 12 blocked" in output
+    assert ("(estimated)" in output) == (max_held == 3)
+
+
+def test_list_sends_the_operator_to_a_group_whose_earlier_step_is_undone(open_shop: Any) -> None:
     shop = open_shop()
     shop.order()
     shop.work("charge")
@@ -596,47 +781,38 @@ def test_list_sends_the_operator_to_a_group_whose_earlier_step_is_undone(
         response = shop.client.post(form.action, form.fields, follow=True)
         assert "an earlier step of the group is a dead letter" in response.content.decode()
         assert "/group/" in response.redirect_chain[-1][0]
-    assert "an earlier step" in shop.form("resume-many", "errors", start="0").text
-    assert "an earlier step" in shop.form("resume-many", "topic", topic="tests.jobs.pack").text
-    for arguments in (["retry", "order-17"], ["resume", "order-17"], ["resume", "--all"]):
-        assert "n earlier step" in answer(monkeypatch, "n\n", *arguments)
     assert shop.work() == []
 
     form = shop.form("retry")
     assert "pack(17) will run" in form.text
-    assert "An earlier step, charge(17), is a dead letter" in form.text
+    assert "charge(17) is a dead letter" in form.text
     shop.submit(form)
     assert shop.work() == ["pack", "ship"]
 
 
-@pytest.mark.parametrize("policy", ["halt_named", "dead_letter_group"])
 def test_failed_step_that_has_expired_comes_with_a_warning(
-    open_shop: Any, monkeypatch: pytest.MonkeyPatch, policy: str
+    open_shop: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    shop = open_shop(policy)
+    shop = open_shop()
     shop.jobs.charge.using(expires_in=3600).enqueue(17)
     shop.jobs.ship.enqueue(17)
     shop.work("charge")
-    action, target = ("retry", "order-17") if policy == "halt_named" else ("redrive", "--all")
-    outdated = shop.form(action, "errors", start="0")
+    outdated = shop.form("retry")
     assert "dropped" not in outdated.text
 
-    monkeypatch.setattr(effects, "time", SimpleNamespace(time=lambda: time.time() + 7200))
+    pass_two_hours(monkeypatch)
 
-    form = shop.form(action, "group" if action == "retry" else "errors", group="order-17")
-    assert "charge(17)" in form.text
-    assert "be dropped" in form.text
-    assert "be dropped" in answer(monkeypatch, "n\n", action, target)
-    if action == "retry":
-        assert "Nothing was changed" in shop.submit(outdated)
-    assert shop.work() == []
+    assert "charge(17) has expired" in shop.form("retry").text
+    assert "Nothing was changed" in shop.submit(outdated)
+    assert "be dropped" in run_cli("retry", "order-17").stderr
 
 
 def test_resuming_all_groups_warns_about_a_failed_step_that_has_expired(
     open_shop: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shop = open_shop()
-    shop.jobs.charge.enqueue(17)
+    monkeypatch.setattr(effects, "MAX_HEADS", 1)
+    shop.jobs.charge.using(expires_in=86400).enqueue(17)
     shop.jobs.charge.using(expires_in=3600).enqueue(18)
     shop.work("charge")
 
@@ -648,10 +824,8 @@ def test_resuming_all_groups_warns_about_a_failed_step_that_has_expired(
         ]
 
     assert ["expired" in text for text in read_dialogs()] == [False] * 3
-    monkeypatch.setattr(effects, "time", SimpleNamespace(time=lambda: time.time() + 7200))
+    pass_two_hours(monkeypatch)
     assert ["group order-18, will be dropped" in text for text in read_dialogs()] == [True] * 3
-    monkeypatch.setattr(undone_groups, "MAX_HEADS", 1)
-    assert "If a failed step has expired" in read_dialogs()[0]
 
 
 def test_run_again_is_logged_once(open_shop: Any) -> None:

@@ -24,6 +24,21 @@ pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.long]
 
 MOVES = 60
 SEEDS = int(os.environ.get("OPERATOR_SEEDS", "1"))
+SAMPLE_LIMITS = (
+    "admin.pages.dead_letters.MAX_SCANNED",
+    "admin.pages.dead_letters.MIN_SCANNED",
+    "admin.pages.dead_letters.PAGE_SIZE",
+    "core.inspection.dead_letter_reader.DEAD_LETTERS_PER_CALL",
+    "core.inspection.recent_dead_letters.MAX_READ_PER_CALL",
+    "core.inspection.recent_dead_letters.MAX_SCANNED",
+    "core.inspection.recent_dead_letters.MIN_SCANNED_PER_SHARD",
+    "management.subcommands.operator_actions.MAX_SCANNED",
+    "reports.effects.MAX_GROUP_CALLS",
+    "reports.effects.MAX_HEADS",
+    "reports.effects.MAX_NAMED",
+    "reports.effects.MAX_PER_GROUP",
+    "reports.group_story.STEPS_PER_SOURCE",
+)
 SOURCE = """
     import datetime
 
@@ -65,7 +80,7 @@ SOURCE = """
 
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("policy", ["halt", "halt_named", "dead_letter", "dead_letter_group"])
-@pytest.mark.parametrize("shards", [1, 3])
+@pytest.mark.parametrize(("shards", "limit"), [(1, 1), (3, None)])
 def test_random_actions(  # noqa: PLR0917
     settings: Any,
     admin_client: Client,
@@ -74,7 +89,11 @@ def test_random_actions(  # noqa: PLR0917
     policy: str,
     shards: int,
     seed: int,
+    limit: int | None,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    for name in SAMPLE_LIMITS if limit else ():
+        monkeypatch.setattr(f"groupqueue.{name}", limit)
     options = {"PRESET": "production", "SHARDS": shards}
     settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | options}
 

@@ -27,7 +27,7 @@ PATH = "tests.jobs.charge"
 def test_manual_hides_the_address(
     define: Define, settings: Any, admin_client: Client, keyword: str
 ) -> None:
-    example = blocks(section(DOCS / "operations/admin.md", "Permissions"), "python")[0]
+    example = blocks(section(DOCS / "reference/admin.md", "Hiding payloads"), "python")[0]
     queues = {"default": dict(settings.GROUPQUEUE["default"])}
     example.run(GROUPQUEUE=queues)
     settings.GROUPQUEUE = queues

@@ -191,9 +191,9 @@ def test_expired_call_can_be_run_again(define: Define, default_client: Any) -> N
 
 
 def test_permission_is_required(define: Define) -> None:
-    jobs = define("@task(max_attempts=1, on_exhausted='dead_letter')\ndef send(to): 1 / 0")
+    jobs = define("@task\ndef send(to): ...")
     original = jobs.send.enqueue("secret")
-    run_until_empty(raise_errors=False)
+    run_until_empty()
     operator = sign_in("act_in_bulk")
     [form] = get_forms(operator, original.id)
 

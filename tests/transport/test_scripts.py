@@ -533,8 +533,8 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         [],
     ),
     "redrive": (
-        calls.dead_letters.redrive("prefix", ["7-0", "8-0", "9-0"], to_tail=True),
-        {"position": "tail", "count": 3},
+        calls.dead_letters.redrive("prefix", ["7-0", "8-0", "9-0"], to_tail=True, last_seen="9-1"),
+        {"position": "tail", "last_seen": "9-1", "count": 3},
         [{"entry": entry} for entry in ("7-0", "8-0", "9-0")],
     ),
     "drop": (

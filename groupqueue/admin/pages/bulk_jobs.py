@@ -54,7 +54,7 @@ def _row(job: JobView, context: PageContext) -> Row:
         formatting.count(job.handled),
         formatting.count(job.failed_again, warn=True),
         formatting.count(job.waiting),
-        formatting.long_text(job.error),
+        Cell(formatting.escape_lines(job.error), style="long-text"),  # It may end with advice.
         formatting.plain(request.user if request else ""),
         formatting.ago(job.since),
     )

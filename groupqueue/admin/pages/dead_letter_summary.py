@@ -14,7 +14,7 @@ from groupqueue.admin.components import Column, Row, Table, numeric
 from groupqueue.admin.error_redaction import should_redact
 from groupqueue.admin.filter_params import KIND_PARAMS
 from groupqueue.admin.formatting import Cell
-from groupqueue.admin.pages.dead_letters import redrive_button
+from groupqueue.admin.pages.dead_letters import redrive_button, select_entries
 from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.dead_letter_errors import (
@@ -53,6 +53,9 @@ def summary_table(summary: DeadLetterSummary, context: PageContext) -> Table:
         note = _("Scanned the newest %(scanned)s of %(total)s dead letters.") % counts
         if summary.kinds:
             note += " " + _("Follow a count to find or redrive older ones too.")
+        if count := summary.unlisted_followers:
+            text = _("Steps that waited behind other failures are only under Dead letters: %s.")
+            note += " " + text % formatting.format_number(count)
         empty = _("No matches among the scanned dead letters.")
     elif summary.total:
         note = _("Scanned all dead letters (%(total)s).") % counts
@@ -96,7 +99,7 @@ def _row(kind: DeadLetterKind, context: PageContext) -> Row:
     params = {key: value for key, value in criteria.items() if value is not None}
     cells = (
         context.topic_cell(name),
-        formatting.count(len(kind.entries), warn=True, link=context.url("dead", **params)),
+        formatting.count(len(kind.letters), warn=True, link=context.url("dead", **params)),
         formatting.ago(kind.first_at),
         formatting.ago(kind.latest.died_at),
     )
@@ -121,11 +124,11 @@ def _row(kind: DeadLetterKind, context: PageContext) -> Row:
         samples.append(Cell(text % formatting.format_number(count), link=link))
     buttons = []
     if context.permissions.act_in_bulk and not context.queue.skipped:  # A job needs all shards.
-        entries = (*kind.entries, *kind.followers)  # Exactly what the row counts.
-        wanted = {"entry": ",".join(entries)}
+        letters = (*kind.letters, *kind.followers)  # Exactly what the row counts.
+        wanted = select_entries(letters)
         if not kind.followers:
             wanted["topic"] = name  # This describes the job in the log.
-        redrive = redrive_button(wanted, len(entries), kind.preview, context)
+        redrive = redrive_button(wanted, len(letters), letters, context)
         description = _("Redrive these dead letters: %s") % header.text
         buttons.append(replace(redrive, description=description))
     return Row(header, cells, buttons, samples=samples)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from urllib.parse import urlencode
 
 from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
 
 from groupqueue import conf
 from groupqueue.actions.base import ActionContext
@@ -26,25 +28,31 @@ from groupqueue.admin.components import (
     Table,
     numeric,
 )
-from groupqueue.admin.consequences import describe_kept_arguments, get_call_formatter
+from groupqueue.admin.consequences import get_call_formatter
 from groupqueue.admin.error_redaction import should_redact
 from groupqueue.admin.filter_params import KIND_PARAMS, get_filter_params, parse_dead_letter_filter
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import rate_field, reason_field
 from groupqueue.admin.request_state import PageContext
-from groupqueue.core.inspection.dead_letter_reader import DeadLetterScan, scan_newest
-from groupqueue.core.inspection.dead_letters import DeadLetter, DeadLetterFilter
-from groupqueue.core.inspection.redrive_preview import RedrivePreview
+from groupqueue.core.inspection.dead_letter_ids import get_cutoff
+from groupqueue.core.inspection.dead_letter_reader import (
+    DeadLetterScan,
+    make_ref,
+    scan_newest,
+    split_by_group,
+)
+from groupqueue.core.inspection.dead_letters import (
+    DeadLetter,
+    DeadLetterFilter,
+    get_order,
+)
+from groupqueue.core.operations.redrive_guard import find_left
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
 from groupqueue.reports.dead_letter_export import export_dead_letters
+from groupqueue.reports.effects import name_calls
 from groupqueue.reports.glossary import REASONS
-from groupqueue.reports.redrives import (
-    describe_redrive,
-    passes_step,
-    read_preview,
-    warn_about_redrive,
-)
+from groupqueue.reports.message_details.base import has_expired
 
 PAGE_SIZE = 25
 # The first page of a filtered list scans at least this many dead letters, to count the matches.
@@ -80,10 +88,9 @@ def get_blocks(context: PageContext) -> list[Block]:
     buttons = []
     if table.rows and context.permissions.act_in_bulk and cutoff and has_all_shards:
         wanted = params | {"upto": cutoff}
-        preview = read_preview(queue, replace(selection, cutoff=cutoff))
         buttons = [
-            redrive_button(wanted, count, preview, context),
-            drop_button(wanted, count, context),
+            redrive_button(wanted, count, scan.letters, context),
+            drop_button(wanted, count, scan.letters, context),
         ]
         actions = [("redrive", _("Redrive selected")), ("drop", _("Delete selected"))]
         table = replace(table, selection_actions=actions)
@@ -192,19 +199,69 @@ def _confirm_selection(context: PageContext) -> list[Block]:
         text = _("Selected dead letters that were not found, and are left out: %d.") % missing
         blocks.append(Notice(text=text))
     if letters:
-        entries = [letter.entry for letter in letters]
-        wanted = {"entry": ",".join(entries)}
         blocks.append(dead_letters_table(letters, context))
         if context.params["action"] == "redrive":
-            preview = read_preview(context.queue, DeadLetterFilter(entries=entries))
-            blocks.append(Editor(button=redrive_button(wanted, len(letters), preview, context)))
+            button = redrive_selected_button(letters, _read_related(letters, context), context)
+            blocks.append(Editor(button=button))
         elif context.params["action"] == "drop":
-            blocks.append(Editor(button=drop_button(wanted, len(letters), context)))
+            wanted = {"entry": ",".join(letter.entry for letter in letters)}
+            blocks.append(Editor(button=drop_button(wanted, len(letters), letters, context)))
     return [*blocks, back]
 
 
+def _read_related(letters: Sequence[DeadLetter], context: PageContext) -> list[DeadLetter]:
+    """Read the dead letters of the groups in which a redrive of these may pass a failure."""
+    groups = {item.group for item in letters if item.reason == "group" or has_expired(item.message)}
+    if not groups:
+        return []
+    newest = context.queue.dead_letters(limit=MAX_SCANNED).letters
+    return [letter for letter in newest if letter.group in groups]
+
+
+def select_entries(letters: Sequence[DeadLetter]) -> dict[str, str]:
+    """Return the parameters that select dead letters without letting any pass a failure."""
+    entries = [letter.entry for letter in letters]
+    wanted = {"entry": ",".join(entries), "upto": get_cutoff(entries)}
+    group, *others = {letter.group for letter in letters}
+    if not others and group.isprintable():  # This adds the job to the group's log.
+        wanted["group"] = group
+    return wanted
+
+
+def redrive_selected_button(
+    letters: Sequence[DeadLetter], related: Sequence[DeadLetter], context: PageContext
+) -> Button:
+    """Return the button that redrives the dead letters that the user has picked.
+
+    They may only pass a failure if the dialog warns of one, which it looks for in `related`.
+    """
+    wanted = select_entries(letters)
+    by_entry = {letter.entry: letter for letter in letters}
+    others = split_by_group(make_ref(other) for other in related if other.entry not in by_entry)
+    passing = [
+        by_entry[ref.entry].message
+        for group, refs in split_by_group(map(make_ref, letters)).items()
+        for ref in find_left(refs, others.get(group, ()), now_ms=time.time() * 1000)
+    ]
+    if not passing:
+        return redrive_button(wanted, len(letters), letters, context)
+    text = _("%s will run without an earlier step, which stays a dead letter.")
+    if expired := list(filter(has_expired, passing)):
+        text = _("%s expired and will be dropped, so later steps can run without it.")
+        passing = expired
+    del wanted["upto"]
+    return replace(
+        redrive_button(wanted, len(letters), letters, context),
+        warnings=[text % name_calls(passing, len(passing), get_call_formatter(context))],
+        is_safe=False,
+    )
+
+
 def redrive_button(
-    selection: Mapping[str, str], total: int | None, preview: RedrivePreview, context: PageContext
+    selection: Mapping[str, str],
+    total: int | None,
+    examples: Sequence[DeadLetter],
+    context: PageContext,
 ) -> Button:
     """Return the button that starts a bulk job to redrive the selected dead letters.
 
@@ -214,41 +271,52 @@ def redrive_button(
     description = _("Redrive all matching dead letters")
     if "entry" in selection:
         description = _("Redrive these dead letters")
-    rules = _(
-        "Workers will move them to the front of their groups in their original order, and reset"
-        " their attempt counts. A halted or paused group stays so. You can close this page while"
-        " the job runs."
-    )
+    confirmation = ngettext(
+        "%s will return to the front of its group, and run again.",
+        "%s will return to the front of their groups, and run in their original order.",
+        total or 0,
+    ) % _name_letters(examples, total, context)
+    if "upto" in selection and any(letter.reason == "group" for letter in examples):
+        confirmation += " " + _("A step that waits for another dead letter is left out.")
     return Button(
         action="redrive",
         label=_("Redrive %(count)s") % {"count": _format_total(total)},
         description=description,
-        confirmation=f"{describe_redrive(preview)} {rules}".lstrip(),
-        warnings=warn_about_redrive(preview, get_call_formatter(context)),
+        confirmation=confirmation,
         fields=[rate_field(), reason_field()],
         hidden=_get_job_fields(selection, total),
-        shown=preview.summary,
-        is_safe=not passes_step(preview),
+        is_safe=True,
     )
 
 
-def drop_button(selection: Mapping[str, str], total: int | None, context: PageContext) -> Button:
+def drop_button(
+    selection: Mapping[str, str],
+    total: int | None,
+    examples: Sequence[DeadLetter],
+    context: PageContext,
+) -> Button:
     """Like `redrive_button`, but for a job that deletes the dead letters."""
     description = _("Delete all matching dead letters")
     if "entry" in selection:
         description = _("Delete these dead letters")
+    confirmation = _("%s will be deleted, and can't be redriven afterwards.")
     return Button(
         action="drop",
         label=_("Delete %(count)s") % {"count": _format_total(total)},
         description=description,
-        confirmation=_(
-            "These dead letters will be deleted, and can't be redriven afterwards. Any that"
-            " were added after this page was loaded will be kept."
-        ),
-        note=describe_kept_arguments(context),
+        confirmation=confirmation % _name_letters(examples, total, context),
         fields=[rate_field(), reason_field()],
         hidden=_get_job_fields(selection, total),
     )
+
+
+def _name_letters(examples: Sequence[DeadLetter], total: int | None, context: PageContext) -> str:
+    ordered = sorted(examples, key=lambda letter: (letter.group, get_order(letter)))
+    messages = [letter.message for letter in ordered]
+    format_call = get_call_formatter(context)
+    if total is None:
+        return _("%s and all other matches") % format_call(messages[0])
+    return name_calls(messages, total, format_call)
 
 
 def _format_total(total: int | None) -> str:

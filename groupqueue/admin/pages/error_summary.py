@@ -46,10 +46,8 @@ from groupqueue.core.inspection.error_summary import (
 )
 from groupqueue.core.inspection.expired_failures import read_expired_failures
 from groupqueue.core.inspection.halted_group_finder import HaltFilter
-from groupqueue.core.inspection.snapshot import GroupView, read_groups
-from groupqueue.exceptions import ServerUnavailable
-from groupqueue.reports.effects import glance_at_start
-from groupqueue.reports.undone_groups import UndoneGroups
+from groupqueue.core.inspection.snapshot import GroupView
+from groupqueue.reports.effects import get_row_start, read_expiring, read_views, warn_about_expired
 
 PAGE_SIZE = 25
 GROUPS_PER_PAGE = 50
@@ -87,17 +85,15 @@ def get_blocks(context: PageContext) -> list[Block]:
         Filter(fields=fields, label=_("Filter"), clear_url=context.url("errors"))
     ]
     summary = read_summary(DeadLetterFilter(topic=selection.topic, error=selection.error), context)
-    undone = UndoneGroups(summary.groups, summary.is_complete)
-    if context.permissions.act_in_bulk:
-        undone = undone.read_expired(context.queue, page.all_halted_groups)
+    expiring = read_expiring_groups(page, context)
     if params:
-        warning = undone.among(page.all_halted_groups).warn()
+        warning = warn_about_expired(expiring)
         buttons = list(
             _resume_buttons(selection, page.halted, warning, context, is_exact=page.is_exact)
         )
         if buttons:
             blocks.append(Controls(buttons=buttons))
-    table = errors_table(page, selection, undone, context)
+    table = errors_table(page, selection, expiring, context)
     groups = paginate(table, context, "errors", size=PAGE_SIZE, total=page.total)
     dead = summary_table(summary, context)
     expired = list(_expired_tables(selection, context))
@@ -106,8 +102,14 @@ def get_blocks(context: PageContext) -> list[Block]:
     return [*blocks, groups, *expired, dead]
 
 
+def read_expiring_groups(page: ErrorPage, context: PageContext) -> list[GroupView]:
+    """Read the halted groups that "Resume all" may warn about, if the user can use that button."""
+    can_resume = context.permissions.act_in_bulk
+    return read_expiring(context.queue, page.all_halted_groups) if can_resume else []
+
+
 def errors_table(
-    page: ErrorPage, selection: HaltFilter, undone: UndoneGroups, context: PageContext
+    page: ErrorPage, selection: HaltFilter, expiring: Sequence[GroupView], context: PageContext
 ) -> Table:
     """Return a row for each kind of error, with buttons that retry or resume its groups."""
     overview = page.overview
@@ -127,10 +129,10 @@ def errors_table(
         buttons = []
         if example := examples.get(kind.group):
             retry = replace(retry_button(example, {"back": "group"}), label=_("Retry one"))
-            buttons.append(with_effect(retry, glance_at_start(example), context))
+            buttons.append(with_effect(retry, get_row_start(example), context))
         # Resume only the groups that this row counts: those of its kind that match the filter.
         halts = replace(kind.halts, error=selection.error, until=selection.until)
-        warning = undone.among(halted_groups).warn()
+        warning = warn_about_expired(view for view in expiring if view.group in halted_groups)
         is_exact = overview.is_complete
         buttons += _resume_buttons(halts, kind.halted, warning, context, is_exact=is_exact)
         rows.append(_row(kind, key, selection, buttons, context))
@@ -218,16 +220,8 @@ def _row(
 def _read_examples(kinds: Sequence[ErrorKind], context: PageContext) -> dict[str, GroupView]:
     """Read the group that each row's "Retry one" applies to, if the user can use that button."""
     names = [kind.group for kind in kinds if kind.group]
-    if not (names and context.permissions.act):
-        return {}
-    queue = context.queue
-    flow = queue.shards.run_for_groups(
-        names, lambda prefix, indexes: read_groups(prefix, [names[index] for index in indexes])
-    )
-    try:
-        return dict(zip(names, queue.run(flow), strict=True))
-    except ServerUnavailable:  # The errors can still be listed.
-        return {}
+    views = read_views(context.queue, names) if context.permissions.act else []
+    return {view.group: view for view in views}
 
 
 def _resume_buttons(
@@ -248,12 +242,9 @@ def _resume_buttons(
         label=_("Resume all %(count)s") % count,
         description=_("Resume all %(count)s matching halted groups") % count,
         confirmation=_(
-            "Workers will resume the matching groups (%(count)s) and reset the attempt counts of"
-            " their failed messages."
-            " Later messages will follow once those succeed. Groups that halted after"
-            " this page was loaded are not included. You can close this page while the job runs."
-        )
-        % count,
+            "Each group will retry its failed message, and run the later ones if that succeeds."
+            " Groups that halted after this page was loaded are not included."
+        ),
         warnings=[warning] if warning else [],
         fields=[rate_field(), reason_field()],
         hidden={

@@ -11,11 +11,11 @@ from django.utils.translation import gettext as _
 
 from groupqueue.admin import formatting, group_tables
 from groupqueue.admin.components import Button, Field
-from groupqueue.admin.consequences import describe_kept_arguments, get_call_formatter, with_effect
+from groupqueue.admin.consequences import get_call_formatter, with_effect
 from groupqueue.admin.pages.group_steps import call_cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.snapshot import GroupView
-from groupqueue.core.operations.groups import count_purgeable, count_waiting
+from groupqueue.core.operations.groups import count_purgeable
 from groupqueue.reports.effects import GroupEffects
 from groupqueue.reports.group_story import Story
 
@@ -114,18 +114,11 @@ def _purge_button(
     view: GroupView, cutoff: str, effects: GroupEffects, context: PageContext
 ) -> Button:
     name = formatting.group(view.group).text
-    confirmation = _(
-        "Messages that will be deleted: %(count)s. Delayed messages, and those published after this"
-        " page was loaded, will be kept. They will run without the deleted ones unless the group is"
-        " paused."
-    )
     button = Button(
         action="purge",
         label=_("Delete messages"),
-        description=_("Delete all messages in group %(group)s") % {"group": name},
-        confirmation=confirmation % {"count": formatting.format_number(count_waiting(view))},
-        warnings=effects.describe_purge(get_call_formatter(context)),
-        note=describe_kept_arguments(context),
+        description=_("Delete the waiting messages of group %(group)s") % {"group": name},
+        confirmation=effects.describe_purge(get_call_formatter(context)),
         fields=[group_tables.reason_field()],
         hidden={"upto": cutoff},
     )

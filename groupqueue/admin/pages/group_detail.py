@@ -26,6 +26,7 @@ from groupqueue.core.inspection.explanations import Explanation
 from groupqueue.core.text_formatting import printable
 from groupqueue.reports.group_story import (
     STEPS_PER_SOURCE,
+    StepState,
     Story,
     find_group_messages,
     read_story,
@@ -84,10 +85,10 @@ def get_json(context: PageContext) -> dict[str, Any]:
 
 def _other_queue_notices(context: PageContext) -> Iterator[Notice]:
     group = context.params["group"]
-    for sighting in find_group_elsewhere(context.queue_name, group):
-        url = context.for_queue(sighting.queue).url("group", group=group)
-        link = Cell(_("Open it in queue “%s”") % sighting.queue, link=url)
-        yield Notice(text=sighting.text, links=[link])
+    for other in find_group_elsewhere(context.queue_name, group):
+        url = context.for_queue(other.queue).url("group", group=group)
+        link = Cell(_("Open it in queue “%s”") % other.queue, link=url)
+        yield Notice(text=other.text, links=[link])
 
 
 def _pick_main_buttons(buttons: list[Button], story: Story) -> tuple[list[Button], list[Button]]:
@@ -95,7 +96,7 @@ def _pick_main_buttons(buttons: list[Button], story: Story) -> tuple[list[Button
     by_action = {button.action: button for button in buttons}
     if "resume" in by_action:
         return [replace(by_action["resume"], is_primary=True)], []
-    has_failed_step = any(step.state == "retrying" for step in story.queued)
+    has_failed_step = any(step.state is StepState.RETRYING for step in story.queued)
     # A concurrent group whose started steps are all running has nothing to retry.
     if "retry" not in by_action or not (story.current or has_failed_step):
         return [], []

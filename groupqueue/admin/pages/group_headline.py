@@ -22,7 +22,7 @@ from groupqueue.core.inspection.explanations import (
     is_halted_by_later_message,
 )
 from groupqueue.core.text_formatting import printable
-from groupqueue.reports.group_story import Step, Story
+from groupqueue.reports.group_story import Step, StepState, Story
 
 MAX_CALL_LENGTH = 48
 
@@ -143,9 +143,9 @@ def _describe_empty(story: Story, context: PageContext) -> Notice:
         step = story.upcoming[0]
         params = {"call": _name(step, context), "time": formatting.timestamp(step.at).text}
         text, style = {
-            "scheduled": (_("%(call)s is scheduled for %(time)s."), "info"),
-            "outbox": (_("%(call)s is waiting in the outbox."), "info"),
-            "rejected": (_("%(call)s was rejected, and is still in the outbox."), "error"),
+            StepState.SCHEDULED: (_("%(call)s is scheduled for %(time)s."), "info"),
+            StepState.OUTBOX: (_("%(call)s is waiting in the outbox."), "info"),
+            StepState.REJECTED: (_("%(call)s was rejected, and is still in the outbox."), "error"),
         }[step.state]
         return Notice(text=text % params, style=style)
     text = _("No steps are waiting in this group in queue “%s”.") % context.queue_name
@@ -153,7 +153,7 @@ def _describe_empty(story: Story, context: PageContext) -> Notice:
         return Notice(text=text, style="quiet")
     last = story.finished[-1]
     has_read_all = set(story.related.incomplete) <= {"history"}
-    if has_read_all and all(step.state == "handled" for step in story.finished):
+    if has_read_all and all(step.state is StepState.HANDLED for step in story.finished):
         headline = _("The last step, %s, succeeded.") % _name(last, context)
         return Notice(text=headline, details=[text], style="success")
     return Notice(text=text, style="quiet")
@@ -164,7 +164,7 @@ def _describe_undone(story: Story, context: PageContext) -> Notice:
     text = _("%s failed and stays undone.")
     if step.is_follower:
         text = _("%s stays undone, because an earlier step failed.")
-    elif step.state == "skipped":
+    elif step.state is StepState.SKIPPED:
         text = _("%s was skipped and stays undone.")
     detail = _("It's a dead letter, which later steps don't wait for.")
     if others:
@@ -183,7 +183,7 @@ def _describe_undone(story: Story, context: PageContext) -> Notice:
 def _describe_pause(story: Story, call: str) -> Notice:
     view = story.explanation.group
     text = _("This group is paused.")
-    if story.current and story.current.state == "running":
+    if story.current and story.current.state is StepState.RUNNING:
         text = _("%s is running, and then this group will be paused.") % call
     elif story.current:
         text = _("This group is paused, so %s waits.") % call

@@ -20,7 +20,7 @@ from groupqueue.admin.tracebacks import traceback_blocks
 from groupqueue.core.inspection.explanations import is_halted_by_later_message
 from groupqueue.core.text_formatting import truncate
 from groupqueue.reports.glossary import OUTCOMES, STATUSES
-from groupqueue.reports.group_story import STEPS_PER_SOURCE, Step, Story
+from groupqueue.reports.group_story import STEPS_PER_SOURCE, Step, StepState, Story
 
 RECENT_STEPS = 3
 """Older finished steps are folded, so that the current one is in view on a laptop."""
@@ -31,7 +31,7 @@ MAX_PAYLOAD_LENGTH = 20_000
 
 def step_list(story: Story, buttons: Sequence[Button], context: PageContext) -> StepList:
     """Return the group's steps in order, with `buttons` at the current one."""
-    rows = [_queued_row(step, story, buttons, context) for step in story.queued]
+    rows = [_queued_row(step, story, buttons, context) for step in story.remaining]
     runs = [StepRun(rows=rows)]
     if story.start:
         runs.insert(0, StepRun(note=_describe_page(story)))
@@ -78,9 +78,9 @@ def _finished_runs(story: Story, context: PageContext) -> Iterator[StepRun]:
 
 
 def _summarize(steps: Sequence[Step]) -> str:
-    if all(step.state == "handled" for step in steps):
+    if all(step.state is StepState.HANDLED for step in steps):
         return _("%d steps succeeded") % len(steps)
-    unsuccessful = sum(step.state != "handled" for step in steps)
+    unsuccessful = sum(step.state is not StepState.HANDLED for step in steps)
     params = {"count": len(steps), "unsuccessful": unsuccessful}
     return _("%(count)d steps, of which %(unsuccessful)d didn't succeed") % params
 
@@ -93,7 +93,7 @@ def _row(step: Step, context: PageContext) -> StepRow:
         "outbox": _("in the outbox"),
         "rejected": _("rejected"),
     }
-    times = {"scheduled": _due_cell(step.at), "waiting": _enqueued_cell(step.at)}
+    times = {StepState.SCHEDULED: _due_cell(step.at), StepState.WAITING: _enqueued_cell(step.at)}
     return StepRow(
         call=call_cell(step, context),
         message_id=formatting.message_id(step.id),
@@ -129,7 +129,7 @@ def _queued_row(
     step: Step, story: Story, buttons: Sequence[Button], context: PageContext
 ) -> StepRow:
     row = _row(step, context)
-    if step.state in ("running", "retrying", "halted"):
+    if step.state in (StepState.RUNNING, StepState.RETRYING, StepState.HALTED):
         row = replace(row, facts=[_enqueued_cell(step.at)])
     if story.current is None or step.id != story.current.id:
         return row
@@ -149,16 +149,16 @@ def _queued_row(
 def _current_facts(step: Step, story: Story) -> Iterator[Cell]:
     failing = story.failing
     view = failing.group
-    if step.state == "running" and failing.leased_since:
+    if step.state is StepState.RUNNING and failing.leased_since:
         started = formatting.ago(failing.leased_since)
         yield replace(started, text=_("started %s") % started.text)
         if view.deliveries > 1:
             yield Cell(_("attempt %s") % formatting.format_number(view.deliveries))
-    elif step.state in ("retrying", "halted"):
+    elif step.state in (StepState.RETRYING, StepState.HALTED):
         failed = formatting.ago(failing.failed_at or view.held_since)
         if failed.title:  # The time is known.
             yield failed
-        if step.state == "halted":
+        if step.state is StepState.HALTED:
             yield formatting.reason(view.held_reason)
         elif view.deliveries:
             yield _attempts_cell(view.deliveries)
@@ -174,7 +174,7 @@ def _current_texts(step: Step, story: Story, context: PageContext) -> Iterator[T
             traceback, step.name, block_id="traceback", caption=_("Traceback")
         )
         yield replace(short, is_closed=True)
-    if step.message and (step.error or step.state == "halted"):
+    if step.message and (step.error or step.state is StepState.HALTED):
         payload, *_headers = payload_display.payload_blocks(step.message, context)
         block = payload_display.arguments_block(step.message, context) or payload
         text = truncate(block.text, MAX_PAYLOAD_LENGTH)

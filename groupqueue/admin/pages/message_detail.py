@@ -34,8 +34,8 @@ from groupqueue.admin.pages.task_options import describe_limit
 from groupqueue.admin.request_state import PageContext
 from groupqueue.admin.tracebacks import traceback_blocks
 from groupqueue.core.display_names import TASK_TOPICS
+from groupqueue.core.inspection.dead_letter_errors import find_followers
 from groupqueue.core.inspection.dead_letters import DeadLetter
-from groupqueue.core.inspection.redrive_preview import has_steps
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.json_output import json_or_repr
 from groupqueue.core.text_formatting import printable
@@ -51,7 +51,6 @@ from groupqueue.reports.message_details import (
     is_message_id,
 )
 from groupqueue.reports.message_details.base import TaskAttempt
-from groupqueue.reports.redrives import preview_with_followers
 
 MAX_CALLS = 30
 
@@ -336,6 +335,7 @@ def _permitted_buttons(details: MessageDetails, context: PageContext) -> Iterato
     """Yield the buttons that apply in the message's state, and that the user may use."""
     actions = details.actions
     queue = context.queue
+    call = payload_display.call_cell(details.message, context).text if details.message else ""
     read_removal = cache(partial(_read_removal, details, context))
     if details.head and context.permissions.act:
         view = details.head.group
@@ -346,23 +346,27 @@ def _permitted_buttons(details: MessageDetails, context: PageContext) -> Iterato
             effect = GroupEffects(queue, details.group).release()
             yield with_effect(_release_button(details, view), effect, context)
         if "skip" in actions:
-            call = _get_title(details, context) if details.is_task else ""
             skip = replace(group_tables.skip_button(view, call), label=_("Skip"))
             yield with_effect(skip, read_removal(), context)
     if details.scheduled and "reschedule" in actions and context.permissions.act:
         effect = effects.read_arrival(queue, details)
-        yield from scheduled.reschedule_buttons(details.scheduled, effect, context)
+        yield from scheduled.reschedule_buttons(details.scheduled, call, effect, context)
     if "cancel" in actions and context.permissions.act_in_bulk:
         is_running = details.state == "running"
         yield scheduled.cancel_button(
-            details.id, details.group, read_removal(), context, is_running=is_running
+            details.id, details.group, call, read_removal(), context, is_running=is_running
         )
     if details.row and "outbox-retry" in actions:
-        yield from outbox.row_buttons([details.row], context)
+        yield from outbox.row_buttons([details.row], context, call)
     if details.dead_letter and context.permissions.act_in_bulk and not queue.skipped:
-        yield from _dead_letter_buttons(details.dead_letter, context)
+        letter = details.dead_letter
+        if "run-again" not in actions:
+            yield _redrive_button(letter, context)
+        drop = dead_letters.drop_button({"entry": letter.entry}, 1, [letter], context)
+        yield replace(drop, label=_("Delete"), description=_("Delete %s") % call)
     if "run-again" in actions and context.permissions.act_in_bulk:
-        yield with_effect(_run_again_button(details), effects.read_arrival(queue, details), context)
+        effect = effects.read_arrival(queue, details)
+        yield with_effect(_run_again_button(details, call), effect, context)
 
 
 def _read_removal(details: MessageDetails, context: PageContext) -> Effect:
@@ -372,15 +376,13 @@ def _read_removal(details: MessageDetails, context: PageContext) -> Effect:
         return Effect(kind="removal")
 
 
-def _dead_letter_buttons(letter: DeadLetter, context: PageContext) -> Iterator[Button]:
-    """Yield Redrive, which includes the messages that were dead-lettered behind it, and Delete."""
-    entries, preview = preview_with_followers(context.queue, letter)
-    wanted = {"entry": ",".join(entries)}
-    if has_steps(letter.group, letter.message.id):
-        wanted["group"] = letter.group  # So that the action reads the same dead letters.
-    redrive = dead_letters.redrive_button(wanted, len(entries), preview, context)
-    yield redrive if len(entries) > 1 else replace(redrive, label=_("Redrive"))
-    yield replace(dead_letters.drop_button({"entry": letter.entry}, 1, context), label=_("Delete"))
+def _redrive_button(letter: DeadLetter, context: PageContext) -> Button:
+    """Return the button that redrives a dead letter, and those that were set aside behind it."""
+    matches = effects.find_inactive(context.queue, letter.group, letter.message.id)
+    related = matches.dead_letters if matches else ()
+    letters = [letter, *find_followers([letter], related)]
+    button = dead_letters.redrive_selected_button(letters, related, context)
+    return button if len(letters) > 1 else replace(button, label=_("Redrive"))
 
 
 def _release_button(details: MessageDetails, group: GroupView) -> Button:
@@ -394,17 +396,17 @@ def _release_button(details: MessageDetails, group: GroupView) -> Button:
     return replace(button, confirmation=confirmation)
 
 
-def _run_again_button(details: MessageDetails) -> Button:
+def _run_again_button(details: MessageDetails, call: str) -> Button:
     confirmation = _(
-        "The task will be enqueued with the same arguments and a new id. Its effects, such as"
-        " sending an email or charging a card, will happen again."
+        "It will be enqueued as a new call, so its effects, such as sending an email or charging a"
+        " card, will happen again."
     )
     if details.dead_letter:
-        confirmation += " " + _("Its dead letter is kept. To retry that instead, choose Redrive.")
+        confirmation = _("This call has expired, so a new one will replace its dead letter.")
     return Button(
         action="run-again",
         label=_("Run again"),
-        description=_("Run %s again") % printable(details.name),
+        description=_("Run %s again") % call,
         confirmation=confirmation,
         fields=[group_tables.reason_field()],
         hidden={"id": details.id},

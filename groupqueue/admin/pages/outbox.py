@@ -20,7 +20,6 @@ from groupqueue.admin.components import (
     Row,
     Table,
 )
-from groupqueue.admin.consequences import describe_kept_arguments
 from groupqueue.admin.error_redaction import redact
 from groupqueue.admin.group_tables import reason_field
 from groupqueue.admin.pagination import get_start, paginate
@@ -96,20 +95,22 @@ def _row(row: OutboxRow, content: Content, reason: str, context: PageContext) ->
         formatting.long_text(reason),
     )
     call = payload_display.call_cell(content, context, link=message_id.link)
-    return Row(call, cells, list(row_buttons([row], context)))
+    return Row(call, cells, list(row_buttons([row], context, call.text)))
 
 
-def row_buttons(rows: Sequence[OutboxRow], context: PageContext) -> Iterator[Button]:
+def row_buttons(
+    rows: Sequence[OutboxRow], context: PageContext, call: str = ""
+) -> Iterator[Button]:
     """Yield the buttons that the user may use on rows that have the same state."""
     count = len(rows)
     hidden = {"ids": " ".join(row.id for row in rows), "state": rows[0].state, "back": "outbox"}
-    params = {"count": count, "id": rows[0].id}
+    params = {"count": count, "call": call or _("message %s") % rows[0].id}
     if context.permissions.act:
         label = _("Retry %(count)d messages") % params
         yield Button(
             action="outbox-retry",
             label=label if count > 1 else _("Retry"),
-            description=label if count > 1 else _("Retry message %(id)s") % params,
+            description=label if count > 1 else _("Retry %(call)s") % params,
             hidden=hidden,
         )
     if context.permissions.act_in_bulk:
@@ -117,7 +118,7 @@ def row_buttons(rows: Sequence[OutboxRow], context: PageContext) -> Iterator[But
         yield Button(
             action="outbox-delete",
             label=label if count > 1 else _("Delete"),
-            description=label if count > 1 else _("Delete message %(id)s") % params,
+            description=label if count > 1 else _("Delete %(call)s") % params,
             confirmation=ngettext(
                 "%(count)d message will be deleted without being delivered. Later messages of its"
                 " group will run without it.",
@@ -126,7 +127,6 @@ def row_buttons(rows: Sequence[OutboxRow], context: PageContext) -> Iterator[But
                 count,
             )
             % params,
-            note=describe_kept_arguments(context),
             fields=[reason_field()],
             hidden=hidden,
         )

@@ -11,7 +11,6 @@ from groupqueue import conf
 from groupqueue.admin import formatting
 from groupqueue.admin.backlog_tables import shards_table, tiers_table
 from groupqueue.admin.components import Block, Button, Columns, DefinitionList
-from groupqueue.admin.consequences import with_undone_groups
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.graphs import trend_graph
 from groupqueue.admin.group_tables import reason_field
@@ -142,12 +141,11 @@ def _buttons(snapshot: Snapshot, context: PageContext) -> Iterator[Button]:
     """Yield the Start or the Stop button, or both if only some shards are stopped."""
     queue = context.queue_name
     if snapshot.stopped_since is not None:
-        start = Button(
+        yield Button(
             action="start",
             label=_("Start queue"),
             description=_("Start queue %(queue)s") % {"queue": queue},
         )
-        yield with_undone_groups(start, context)
     if snapshot.stopped_since is None or snapshot.stopped_only_in:
         yield Button(
             action="stop",

@@ -8,13 +8,13 @@ from urllib.parse import quote
 from django.utils import timezone
 from django.utils.translation import gettext as _
 
-from groupqueue.admin import consequences, formatting, payload_display
+from groupqueue.admin import formatting, payload_display
 from groupqueue.admin.components import Block, Button, Column, Field, Row, Table
 from groupqueue.admin.consequences import with_effect
 from groupqueue.admin.group_tables import reason_field
 from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.admin.request_state import PageContext
-from groupqueue.core.inspection.redrive_preview import has_steps
+from groupqueue.core.generated_groups import has_steps
 from groupqueue.core.inspection.stored_messages import Scheduled
 from groupqueue.reports.effects import Effect
 
@@ -54,28 +54,32 @@ def _row(scheduled: Scheduled, context: PageContext) -> Row:
         message_id,
         context.group_cell(scheduled.group, scheduled.id),
     )
-    return Row(call, cells, list(_row_buttons(scheduled, context)))
+    return Row(
+        call, cells, list(_row_buttons(scheduled, call.text if scheduled.message else "", context))
+    )
 
 
-def _row_buttons(scheduled: Scheduled, context: PageContext) -> Iterator[Button]:
+def _row_buttons(scheduled: Scheduled, call: str, context: PageContext) -> Iterator[Button]:
     """Yield the permitted buttons. They refuse if the group has more for the user to know."""
     is_step = has_steps(scheduled.group, scheduled.id)
     if context.permissions.act:
-        yield from reschedule_buttons(scheduled, Effect(kind="arrival"), context)
+        yield from reschedule_buttons(scheduled, call, Effect(kind="arrival"), context)
     if context.permissions.act_in_bulk:
         effect = Effect(kind="removal", is_last=not scheduled.is_held) if is_step else Effect()
-        yield cancel_button(scheduled.id, scheduled.group, effect, context)
+        yield cancel_button(scheduled.id, scheduled.group, call, effect, context)
 
 
-def reschedule_buttons(scheduled: Scheduled, effect: Effect, context: PageContext) -> list[Button]:
+def reschedule_buttons(
+    scheduled: Scheduled, call: str, effect: Effect, context: PageContext
+) -> list[Button]:
     """Return the buttons that change when a message is due."""
-    params = {"id": formatting.identifier(scheduled.id).text}
+    call = call or _name_by_id(scheduled.id)
     hidden = {"id": scheduled.id, "back": "scheduled"}
     run_now = Button(
         action="reschedule",
         queue=context.queue_name,  # The search page lists messages from every queue.
         label=_("Run now"),
-        description=_("Run message %(id)s now") % params,
+        description=_("Run %s now") % call,
         hidden={**hidden, "delay": "0"},
     )
     due = timezone.localtime(scheduled.due_at).replace(tzinfo=None)
@@ -83,7 +87,7 @@ def reschedule_buttons(scheduled: Scheduled, effect: Effect, context: PageContex
         action="reschedule",
         queue=context.queue_name,
         label=_("Reschedule"),
-        description=_("Reschedule message %(id)s") % params,
+        description=_("Reschedule %s") % call,
         confirmation=_("Enter a new due time, or a delay from now."),
         fields=[
             Field(
@@ -106,21 +110,32 @@ def reschedule_buttons(scheduled: Scheduled, effect: Effect, context: PageContex
 
 
 def cancel_button(
-    message_id: str, group: str, effect: Effect, context: PageContext, *, is_running: bool = False
+    message_id: str,
+    group: str,
+    call: str,
+    effect: Effect,
+    context: PageContext,
+    *,
+    is_running: bool = False,
 ) -> Button:
     """Return the button that cancels a waiting message or a running task."""
-    confirmation = _("The message will be deleted without being delivered.")
+    confirmation = _("It will be deleted, and won't run.")
     if is_running:
-        confirmation = _("The task will be asked to stop, and won't be retried.")
+        confirmation = _(
+            "It will be asked to stop and won't be retried, but may still take effect."
+        )
     button = Button(
         action="cancel",
         queue=context.queue_name,
         label=_("Cancel message"),
-        description=_("Cancel message %(id)s") % {"id": formatting.identifier(message_id).text},
+        description=_("Cancel %s") % (call or _name_by_id(message_id)),
         confirmation=confirmation,
-        note=consequences.describe_kept_arguments(context),
         fields=[reason_field()],
         # Cancelling is a queue action. Setting `Button.group` would post it as a group action.
         hidden={"id": message_id, "group": quote(group, errors="replace"), "back": "scheduled"},
     )
     return with_effect(button, effect, context)
+
+
+def _name_by_id(message_id: str) -> str:
+    return _("message %s") % formatting.identifier(message_id).text

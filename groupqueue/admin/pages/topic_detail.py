@@ -21,17 +21,13 @@ from groupqueue.admin.components import (
     Table,
     numeric,
 )
-from groupqueue.admin.consequences import (
-    describe_kept_arguments,
-    get_call_formatter,
-    with_undone_groups,
-)
+from groupqueue.admin.consequences import get_call_formatter
 from groupqueue.admin.error_redaction import should_redact
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.graphs import topic_graph
 from groupqueue.admin.group_tables import rate_field, reason_field
 from groupqueue.admin.pages.dead_letters import dead_letters_table
-from groupqueue.admin.pages.error_summary import errors_table, make_key
+from groupqueue.admin.pages.error_summary import errors_table, make_key, read_expiring_groups
 from groupqueue.admin.pages.related_messages import status_cell
 from groupqueue.admin.pages.runs import run_blocks
 from groupqueue.admin.pages.task_options import limit_notices, option_blocks, read_limits
@@ -49,7 +45,6 @@ from groupqueue.reports.topic_details import (
     describe_unfinished,
     read_topic,
 )
-from groupqueue.reports.undone_groups import UndoneGroups, read_undone_groups
 
 MAX_CALLS = 5
 MAX_DEAD_LETTERS = 5
@@ -81,16 +76,14 @@ def get_blocks(context: PageContext) -> list[Block]:
         DefinitionList(id="summary", caption=_("Summary"), rows=_summary(details, context))
     )
     if context.permissions.act_in_bulk and not queue.skipped:
-        buttons = [*_buttons(details, context), _cancel_button(details, context)]
+        buttons = [*_buttons(details), _cancel_button(details, context)]
         blocks.append(Controls(buttons=buttons))
     blocks += option_blocks(details, limits, context)
     has_activity = any(statistics.strip() for statistics in details.minutes.values())
     if has_activity:
         blocks += (_periods_table(details), topic_graph(context, details))
-    undone = UndoneGroups()
-    if details.errors.halted and context.permissions.act_in_bulk:
-        undone = read_undone_groups(queue).read_expired(queue, details.errors.all_halted_groups)
-    errors = errors_table(details.errors, HaltFilter(topic=name), undone, context)
+    expiring = read_expiring_groups(details.errors, context)
+    errors = errors_table(details.errors, HaltFilter(topic=name), expiring, context)
     if details.errors.total > len(errors.rows) or not details.errors.overview.is_complete:
         link = Cell(_("More errors"), link=context.url("errors", topic=name))
         errors = replace(errors, next_link=link)
@@ -203,10 +196,8 @@ def _dead_letters_table(details: TopicDetails, context: PageContext) -> Table:
 def _cancel_button(details: TopicDetails, context: PageContext) -> Button:
     topic = details.name
     warning = _(
-        "A worker will delete its queued, delayed, retrying and halted messages. Those that are"
-        " running, still in the outbox or newer than this page are kept. Later messages of other"
-        " tasks and topics in the same groups will run without the deleted ones, unless their"
-        " group is paused."
+        "A worker will delete them, including the retrying and halted ones, but not those that"
+        " are running. Later messages in their groups will run without them."
     )
     released = describe_released(context.queue, topic, details.errors, get_call_formatter(context))
     return Button(
@@ -215,7 +206,6 @@ def _cancel_button(details: TopicDetails, context: PageContext) -> Button:
         description=_("Cancel all waiting messages of %s") % formatting.plain(topic).text,
         confirmation=f"{describe_unfinished(details.unfinished)} {warning}",
         warnings=[released] if released else [],
-        note=describe_kept_arguments(context) if details.is_task else "",
         fields=[rate_field(), reason_field()],
         hidden={
             "topic": quote(topic, safe=""),
@@ -225,18 +215,17 @@ def _cancel_button(details: TopicDetails, context: PageContext) -> Button:
     )
 
 
-def _buttons(details: TopicDetails, context: PageContext) -> Iterator[Button]:
+def _buttons(details: TopicDetails) -> Iterator[Button]:
     hidden = {"topic": quote(details.name, safe=""), "back": "topic"}
     name = formatting.plain(details.name).text
     if any(pause.topic == details.name for pause in details.pauses):
         label = _("Resume task") if details.is_task else _("Resume topic")
-        resume = Button(
+        yield Button(
             action="resume-topic",
             label=label,
             description=f"{label} {name}",
             hidden=hidden,
         )
-        yield with_undone_groups(resume, context, details.name)
         return
     label = _("Pause task") if details.is_task else _("Pause topic")
     confirmation = _(
@@ -254,17 +243,16 @@ def _buttons(details: TopicDetails, context: PageContext) -> Iterator[Button]:
     )
     may_have_retrying_groups = details.errors.retried or not details.errors.overview.is_complete
     if may_have_retrying_groups:
-        retry = Button(
+        yield Button(
             action="retry-topic",
             label=_("Retry all now"),
             description=_("Retry all retrying groups of %s now") % name,
             confirmation=_(
                 "Workers will retry these groups without waiting for their backoff, which uses an"
                 " attempt. Later messages will follow once the retries succeed. Halted groups are"
-                " not included. You can close this page while the job runs."
+                " not included."
             ),
             fields=[rate_field(), reason_field()],
             hidden=hidden | {"back": "jobs"},
             is_safe=True,
         )
-        yield with_undone_groups(retry, context, details.name)

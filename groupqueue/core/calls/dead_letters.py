@@ -18,11 +18,15 @@ from groupqueue.core.calls.common import (
 )
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.validators import validate_string
-from groupqueue.exceptions import InvalidArgument
+from groupqueue.exceptions import GroupQueueError, InvalidArgument
 
 MAX_READ_PER_CALL = 150  # Blocks the server for about 5 ms.
 MAX_REDRIVEN_PER_CALL = 100
 MAX_DROPPED_PER_CALL = 500
+
+
+class UnseenDeadLetters(GroupQueueError):
+    """Nothing was redriven, because the caller must read the newest dead letters first."""
 
 
 def skip(prefix: str, group: str, message_id: str, *, operation: str = "") -> ScriptCall[str]:
@@ -55,13 +59,18 @@ def letters(
     return ScriptCall("letters", prefix, arguments, decode, repeatable=True)
 
 
-def redrive(prefix: str, entries: Sequence[str], *, to_tail: bool = False) -> ScriptCall[int]:
+def redrive(
+    prefix: str, entries: Sequence[str], *, to_tail: bool = False, last_seen: str = ""
+) -> ScriptCall[int]:
     """Redrive up to 100 dead letters, given oldest first. The result is the number redriven.
 
     A call may leave some groups for the next call, so repeat it until all are done or it returns 0.
+    It raises UnseenDeadLetters if a group may have a dead letter after the entry `last_seen`.
     """
 
     def decode(reply: Reply) -> int:
+        if reply[0] == b"unseen":
+            raise UnseenDeadLetters
         if reply[0] == b"deep":
             raise InvalidArgument(
                 f"the dead letters of group {reply[1].decode(errors='replace')!r} belong behind"
@@ -71,7 +80,7 @@ def redrive(prefix: str, entries: Sequence[str], *, to_tail: bool = False) -> Sc
         return decode_count(reply)
 
     validate_batch_size(entries, MAX_REDRIVEN_PER_CALL, "dead letters")
-    arguments: list[Argument] = ["tail" if to_tail else "front", len(entries), *entries]
+    arguments: list[Argument] = ["tail" if to_tail else "front", last_seen, len(entries), *entries]
     return ScriptCall(
         "redrive", prefix, arguments, decode, repeatable=True, action=OperatorAction()
     )

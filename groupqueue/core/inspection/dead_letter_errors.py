@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import datetime
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import NamedTuple
 
 from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
+from groupqueue.core.generated_groups import has_steps
 from groupqueue.core.inspection.dead_letters import (
     DeadLetter,
     DeadLetterFilter,
+    get_cause_id,
+    get_order,
 )
 from groupqueue.core.inspection.error_kinds import (
     get_exception_class,
@@ -21,11 +24,11 @@ from groupqueue.core.inspection.error_kinds import (
     pick_samples,
 )
 from groupqueue.core.inspection.partial_reads import SkippedShards
-from groupqueue.core.inspection.recent_dead_letters import MAX_CALLS, MAX_SCANNED, read_page
-from groupqueue.core.inspection.redrive_preview import (
-    KnownLetters,
-    RedrivePreview,
-    read_known_letters,
+from groupqueue.core.inspection.recent_dead_letters import (
+    MAX_CALLS,
+    MAX_SCANNED,
+    read_page,
+    scan_recent,
 )
 from groupqueue.core.message_history import HistoryEntry
 from groupqueue.core.shard_router import Shards
@@ -39,11 +42,9 @@ _TIME_MARGIN = datetime.timedelta(seconds=1)
 class DeadLetterKind:
     """The scanned dead letters that have the same kind of error; see `group_by_kind`."""
 
-    entries: tuple[str, ...]
-    followers: tuple[str, ...]
-    """The entries of the messages that were dead-lettered behind these; see redrive_preview.py."""
-    preview: RedrivePreview
-    """What redriving both would do."""
+    letters: Sequence[DeadLetter]
+    followers: Sequence[DeadLetter]
+    """The messages that were dead-lettered behind these; see redrive_guard.py."""
     first_at: datetime.datetime
     """When any of these messages was first dead-lettered, even if it has since been redriven."""
     samples: tuple[DeadLetter, ...]
@@ -74,8 +75,8 @@ class DeadLetterSummary(NamedTuple):
     total: int
     """The number of dead letters, regardless of the filter."""
     is_complete: bool
-    groups: frozenset[str]
-    """The groups that the project has named and that have a dead letter, whatever the filter."""
+    unlisted_followers: int
+    """How many matches are in no kind, because their cause may be among the unscanned ones."""
 
 
 def summarize_dead_letters(
@@ -94,25 +95,41 @@ def summarize_dead_letters(
     With `joins_followers`, a follower belongs to the kind of its cause, if that matches the filter.
     See `group_by_kind` for `hide_text`.
     """
-    known = yield from read_known_letters(shards, codec, skipped)
-    matches = [letter for letter in known.letters if selection.lets_through(letter)]
+    scan = yield from scan_recent(shards, codec, skipped)
+    matches = [letter for letter in scan.letters if selection.lets_through(letter)]
+    followers = [letter for letter in scan.letters if _is_follower(letter)]
+    unlisted = 0
     if joins_followers:
-        followers = {letter.entry for letter in known.find_followers(matches)}
-        matches = [letter for letter in matches if letter.entry not in followers]
+        joined = {letter.entry for letter in find_followers(matches, followers)}
+        matches = [letter for letter in matches if letter.entry not in joined]
+    if joins_followers and scan.has_more:
+        unlisted = sum(map(_is_follower, matches))
+        matches = [letter for letter in matches if not _is_follower(letter)]
     matches.sort(key=attrgetter("died_at"), reverse=True)
     ranked = group_by_kind(matches, attrgetter("message.name"), hide_text=hide_text)
     kinds = tuple(
-        _build_kind(letters, description, selection, known, hide_text=hide_text)
+        _build_kind(letters, description, selection, followers, hide_text=hide_text)
         for (_name, description), letters in ranked[start:][:limit]
     )
     return DeadLetterSummary(
         kinds=kinds,
         kind_count=len(ranked),
-        scanned=len(known.letters),
-        total=known.total,
-        is_complete=known.is_complete,
-        groups=frozenset(known.by_group),
+        scanned=len(scan.letters),
+        total=scan.total,
+        is_complete=not scan.has_more,
+        unlisted_followers=unlisted,
     )
+
+
+def find_followers(causes: Iterable[DeadLetter], among: Iterable[DeadLetter]) -> list[DeadLetter]:
+    """Return the followers of some dead letters, and any followers of those, in order."""
+    cause_ids = {cause.message.id for cause in causes}
+    followers = []
+    for letter in sorted(among, key=get_order):
+        if get_cause_id(letter) in cause_ids and _is_follower(letter):
+            cause_ids.add(letter.message.id)
+            followers.append(letter)
+    return followers
 
 
 def find_dead_letters(
@@ -130,11 +147,15 @@ def find_dead_letters(
         return [None] * len(runs)
 
 
+def _is_follower(letter: DeadLetter) -> bool:
+    return bool(get_cause_id(letter)) and has_steps(letter.group)
+
+
 def _build_kind(
     letters: Sequence[DeadLetter],
     description: str,
     base: DeadLetterFilter,
-    known: KnownLetters,
+    followers: Sequence[DeadLetter],
     *,
     hide_text: bool,
 ) -> DeadLetterKind:
@@ -144,11 +165,9 @@ def _build_kind(
         selection = replace(selection, origin=description)
     else:
         selection = replace(selection, error_kind=description)
-    followers = known.find_followers(letters)
     return DeadLetterKind(
-        followers=tuple(letter.entry for letter in followers),
-        preview=known.preview([*letters, *followers], is_exact=True),
-        entries=tuple(letter.entry for letter in letters),
+        letters=letters,
+        followers=find_followers(letters, followers),
         first_at=min(letter.first_died_at or letter.died_at for letter in letters),
         samples=tuple(pick_samples(letters)),
         exception=latest.origin.partition(" ")[0] or get_exception_class(latest.error),

@@ -43,6 +43,12 @@ def format_cutoff(entries: Sequence[str]) -> str:
     return ",".join(with_shard(entry, shard, len(entries)) for shard, entry in enumerate(entries))
 
 
+def get_cutoff(entries: Sequence[str]) -> str:
+    """Return the earliest cutoff that includes some entries."""
+    newest = {split_entry(entry)[0]: entry for entry in sorted(entries, key=entry_sort_key)}
+    return ",".join(newest.values())
+
+
 def parse_cutoff(cutoff: str) -> dict[int, str]:
     """Parse the output of `format_cutoff()` into entry ids by shard."""
     return dict(map(split_entry, cutoff.split(",")))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import lru_cache
 from typing import NamedTuple
@@ -11,6 +11,7 @@ from typing import NamedTuple
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
+from groupqueue.core.generated_groups import has_steps
 from groupqueue.core.inspection.dead_letter_ids import (
     NO_ENTRY,
     entry_sort_key,
@@ -23,10 +24,12 @@ from groupqueue.core.inspection.dead_letters import (
     DeadLetterFilter,
     DeadLetterPage,
     dead_letters_decoder,
+    get_cause_id,
     get_order,
     validate_filter_type,
 )
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
+from groupqueue.core.inspection.stored_messages import get_expiry_ms
 from groupqueue.core.shard_router import Shards
 from groupqueue.exceptions import InvalidArgument
 
@@ -39,10 +42,33 @@ class DeadLetterRef(NamedTuple):
     entry: str
     group: str
     message_id: str
-    order: int = 0
+    order: int
     """See `get_order`."""
-    is_follower: bool = False
-    """Whether it was dead-lettered only because an earlier message failed."""
+    cause_id: str
+    """The failed step behind which it was set aside, if any."""
+    died_ms: int
+    expires_ms: float
+
+
+def make_ref(letter: DeadLetter) -> DeadLetterRef:
+    """Return a reference to a dead letter."""
+    return DeadLetterRef(
+        entry=letter.entry,
+        group=letter.group,
+        message_id=letter.message.id,
+        order=get_order(letter),
+        cause_id=get_cause_id(letter) if has_steps(letter.group) else "",
+        died_ms=round(letter.died_at.timestamp() * 1000),
+        expires_ms=get_expiry_ms(letter.message),
+    )
+
+
+def split_by_group(refs: Iterable[DeadLetterRef]) -> dict[str, list[DeadLetterRef]]:
+    """Return each group's dead letters, in the given order."""
+    by_group: dict[str, list[DeadLetterRef]] = {}
+    for ref in refs:
+        by_group.setdefault(ref.group, []).append(ref)
+    return by_group
 
 
 class DeadLetterScan(NamedTuple):
@@ -212,16 +238,7 @@ class DeadLetterReader:
         refs: list[DeadLetterRef] = []
         while self.has_more:
             page = yield from self.next_page()
-            refs += (
-                DeadLetterRef(
-                    match.entry,
-                    match.group,
-                    match.message.id,
-                    get_order(match),
-                    is_follower=match.reason == "group",
-                )
-                for match in page
-            )
+            refs += map(make_ref, page)
             if single_page:
                 break
         return refs

@@ -204,7 +204,7 @@ class DeadLetterFilter:
         ]
         return replace(
             self,
-            entries=(local_ids or [NO_ENTRY]) if self.entries else (),
+            entries=frozenset(local_ids or [NO_ENTRY]) if self.entries else (),
             cutoff=self.cutoff and parse_cutoff(self.cutoff).get(shard, NO_ENTRY),
         )
 

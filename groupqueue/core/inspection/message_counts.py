@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import NamedTuple
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
+from groupqueue.core.inspection.halted_group_finder import find_held
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.inspection.snapshot import GroupView, Snapshot
 from groupqueue.core.inspection.snapshot_merging import sum_tiers
@@ -13,6 +15,8 @@ from groupqueue.core.shard_router import Shards
 
 GROUPS_PER_LIST = 100
 """The limit of the snapshot that `count_messages` takes as its argument."""
+MAX_HELD = 5000
+"""With more halted and paused groups than this, their messages are estimated."""
 
 
 class MessageCounts(NamedTuple):
@@ -26,7 +30,7 @@ class MessageCounts(NamedTuple):
     blocked: int
     """Those whose group is halted or paused, or waits for a paused topic or a missing handler."""
     is_exact: bool
-    """False if the snapshot lists too few of the groups, so that some are counted as waiting."""
+    """False if too few of the groups were read, so that the counts are estimates."""
 
 
 def count_messages(
@@ -39,17 +43,26 @@ def count_messages(
     failed = sum(total for total, *_page in replies.values())
     totals = sum_tiers(snapshot.tiers)
 
-    held = [view for view in snapshot.held if view.state != "leased"]
+    all_held = snapshot.held
+    has_all_held = len(all_held) < GROUPS_PER_LIST
+    if not has_all_held and totals["held"] <= MAX_HELD:
+        found = yield from read_shards(shards, partial(find_held, matches=bool), skipped)
+        unique = {(view.group, view.head_id): view for views in found.values() for view in views}
+        all_held = tuple(unique.values())
+        has_all_held = True
+
+    held = [view for view in all_held if view.state != "leased"]
     unclaimable = [view for view in snapshot.parked if _is_unclaimable(view)]
     blocked = sum(view.depth for view in (*held, *unclaimable))
     # A group that is paused while it runs still finishes its first message.
-    blocked += sum(max(0, view.depth - 1) for view in snapshot.held if view.state == "leased")
+    blocked += sum(max(0, view.depth - 1) for view in all_held if view.state == "leased")
     not_retrying = sum(1 for view in (*held, *unclaimable, *snapshot.leased) if view.last_error)
 
-    # Each group that isn't listed has at least one message.
-    has_all_held = len(snapshot.held) < GROUPS_PER_LIST
     if not has_all_held:
-        blocked += max(0, totals["held"] - len(held))
+        average_depth = sum(view.depth for view in all_held) / len(all_held)
+        unlisted = max(0, totals["held"] - len(held))
+        other_groups = totals["groups"] - totals["held"]  # Each has at least one message.
+        blocked = min(blocked + round(unlisted * average_depth), totals["messages"] - other_groups)
         not_retrying += max(0, snapshot.halted - sum(view.state == "halted" for view in held))
     unlisted_unclaimable = 0
     if len(snapshot.parked) >= GROUPS_PER_LIST:

@@ -98,7 +98,7 @@ class JobView:
         state: "waiting" (for a worker), "running", "stopped" (by an operator), "done" or "failed".
         total: Number of groups or dead letters selected. 0 until a worker starts the job.
         done: Number processed so far.
-        failed: Number left unchanged because of an error.
+        failed: Number left unchanged because of an error, or behind a failed step.
         handled: Number of the affected messages that are known to have been handled.
         failed_again: Number of those messages that have failed or been dead-lettered again.
         waiting: Number of those messages that haven't been attempted yet.

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, ScriptCall
 from groupqueue.core.calls.tasks import Cancellation
-from groupqueue.core.inspection.dead_letter_reader import DeadLetterRef
+from groupqueue.core.inspection.dead_letter_reader import DeadLetterRef, split_by_group
 from groupqueue.core.inspection.error_summary import find_retrying
 from groupqueue.core.inspection.explanations import Explanation, decode_explanation
 from groupqueue.core.inspection.halted_group_finder import find_held, get_stored_name
@@ -25,6 +25,7 @@ from groupqueue.core.inspection.snapshot import (
 )
 from groupqueue.core.operations.bulk_jobs import BulkJob
 from groupqueue.core.operations.cancellation import Canceller
+from groupqueue.core.operations.redrive_guard import RedriveGuard
 from groupqueue.core.shard_router import ShardOperation
 from groupqueue.exceptions import InvalidArgument
 
@@ -65,6 +66,11 @@ class Step(NamedTuple):
     def message_ids(self) -> list[str]:
         """The messages that the step affects, for the audit log."""
         return [*self.removed_ids, *(message_id for _group, message_id in self.messages)]
+
+    def without(self, left: Collection[DeadLetterRef]) -> Step:
+        """Describe what a step has done, given the dead letters that a guard has left."""
+        redriven = [ref for ref in self.redriven if ref not in left]
+        return _redrive_step(redriven, None) if len(redriven) < len(self.redriven) else self
 
     def perform(self, prefix: str) -> Flow[int]:
         """Run the step within a flow that has already been routed to its shard."""
@@ -107,6 +113,7 @@ def plan_dead_letters(
     isolate_groups: bool = False,
     pause_reason: str = PAUSE_REASON,
     interrupted: Collection[str] = (),
+    guard: RedriveGuard | None = None,
 ) -> Iterator[Step]:
     """Yield the steps that redrive or drop dead letters of one shard.
 
@@ -116,6 +123,7 @@ def plan_dead_letters(
         isolate_groups: Whether to redrive each group in a separate step, to isolate failures.
         pause_reason: The reason to store if a group has to be paused.
         interrupted: Groups that an interrupted attempt left paused with `pause_reason`.
+        guard: Decides, when a step runs, which of its dead letters to leave.
     """
     size = (
         calls.dead_letters.MAX_DROPPED_PER_CALL
@@ -130,11 +138,13 @@ def plan_dead_letters(
             ids = [ref.message_id for ref in chunk]
             yield Step(run, len(chunk), groups={ref.group for ref in chunk}, removed_ids=ids)
     elif job.to_tail:
-        for sequence in _split_by_group(refs).values() if isolate_groups else [refs]:
+        for sequence in split_by_group(refs).values() if isolate_groups else [refs]:
             for chunk in calls.common.chunked(sequence, size):
-                yield _redrive_step(chunk, to_tail=True)
+                yield _redrive_step(chunk, guard, to_tail=True)
     else:
-        yield from _plan_front(refs, 1 if isolate_groups else size, pause_reason, interrupted)
+        yield from _plan_front(
+            refs, 1 if isolate_groups else size, pause_reason, interrupted, guard
+        )
 
 
 def batch_steps(steps: Iterable[Step], max_size: int) -> Iterator[list[Step]]:
@@ -153,9 +163,9 @@ def batch_steps(steps: Iterable[Step], max_size: int) -> Iterator[list[Step]]:
         yield batch
 
 
-def merge_redrives(steps: Iterable[Step], *, to_tail: bool) -> Step:
+def merge_redrives(steps: Iterable[Step], guard: RedriveGuard, *, to_tail: bool) -> Step:
     """Return one step that does the work of a batch."""
-    return _redrive_step([ref for step in steps for ref in step.redriven], to_tail=to_tail)
+    return _redrive_step([ref for step in steps for ref in step.redriven], guard, to_tail=to_tail)
 
 
 def find_paused_groups(prefix: str, reason: str) -> Flow[set[str]]:
@@ -165,49 +175,62 @@ def find_paused_groups(prefix: str, reason: str) -> Flow[set[str]]:
 
 
 def _plan_front(
-    refs: Sequence[DeadLetterRef], size: int, pause_reason: str, interrupted: Collection[str]
+    refs: Sequence[DeadLetterRef],
+    size: int,
+    pause_reason: str,
+    interrupted: Collection[str],
+    guard: RedriveGuard | None,
 ) -> Iterator[Step]:
     """Yield steps that redrive dead letters to the front of their groups.
 
     All of a group's dead letters go in one step, so that the group can't be claimed while only some
     of them have been restored.
     """
-    by_group = _split_by_group(refs)
+    by_group = split_by_group(refs)
     batch: list[DeadLetterRef] = []
     for group in dict.fromkeys((*interrupted, *by_group)):
         group_refs = by_group.get(group, [])
         if batch and len(batch) + len(group_refs) > size:
-            yield _redrive_step(batch)
+            yield _redrive_step(batch, guard)
             batch = []
         if group in interrupted or len(group_refs) > calls.dead_letters.MAX_REDRIVEN_PER_CALL:
-            run = partial(_redrive_paused, group_refs, group=group, reason=pause_reason)
-            yield _redrive_step(group_refs)._replace(run=run, is_mergeable=False)
+            run = partial(_redrive_paused, group_refs, guard, group=group, reason=pause_reason)
+            yield _redrive_step(group_refs, guard)._replace(run=run, is_mergeable=False)
         else:
             batch += group_refs
     if batch:
-        yield _redrive_step(batch)
+        yield _redrive_step(batch, guard)
 
 
-def _split_by_group(refs: Iterable[DeadLetterRef]) -> dict[str, list[DeadLetterRef]]:
-    by_group: dict[str, list[DeadLetterRef]] = {}
-    for ref in refs:
-        by_group.setdefault(ref.group, []).append(ref)
-    return by_group
-
-
-def _redrive_step(refs: Sequence[DeadLetterRef], *, to_tail: bool = False) -> Step:
+def _redrive_step(
+    refs: Sequence[DeadLetterRef], guard: RedriveGuard | None, *, to_tail: bool = False
+) -> Step:
     messages = [(ref.group, ref.message_id) for ref in refs]
-    run = partial(_redrive, refs, to_tail=to_tail)
+    run = partial(_redrive, refs, guard, to_tail=to_tail)
     return Step(run, len(refs), messages, dict(messages).keys(), redriven=refs, is_mergeable=True)
 
 
-def _redrive(refs: Sequence[DeadLetterRef], prefix: str, *, to_tail: bool = False) -> Flow[int]:
+def _redrive(
+    refs: Sequence[DeadLetterRef], guard: RedriveGuard | None, prefix: str, *, to_tail: bool = False
+) -> Flow[int]:
     """Redrive up to 100 dead letters. That takes several calls if their groups are long."""
-    entries = [ref.entry for ref in refs]
     redriven = 0
-    for _group in {ref.group for ref in refs}:  # Each call completes at least one group.
+    total = len(refs)
+    calls_left = len({ref.group for ref in refs})  # Each call completes at least one group.
+    while calls_left:
+        last_seen = ""
+        if guard:
+            refs = yield from guard.admit(prefix, refs)
+            last_seen = guard.cursor if any(ref.cause_id for ref in refs) else ""
+        entries = [ref.entry for ref in refs]
+        if not entries:
+            break
         try:
-            count = yield calls.dead_letters.redrive(prefix, entries, to_tail=to_tail)
+            count = yield calls.dead_letters.redrive(
+                prefix, entries, to_tail=to_tail, last_seen=last_seen
+            )
+        except calls.dead_letters.UnseenDeadLetters:
+            continue
         except InvalidArgument as cause:
             if not redriven:
                 raise
@@ -215,13 +238,19 @@ def _redrive(refs: Sequence[DeadLetterRef], prefix: str, *, to_tail: bool = Fals
             error.count = redriven
             raise error from cause
         redriven += count
-        if not count or redriven == len(entries):
+        calls_left -= 1
+        if not count or count == len(entries) or redriven == total:
             break
     return redriven
 
 
 def _redrive_paused(
-    refs: Sequence[DeadLetterRef], prefix: str, *, group: str, reason: str
+    refs: Sequence[DeadLetterRef],
+    guard: RedriveGuard | None,
+    prefix: str,
+    *,
+    group: str,
+    reason: str,
 ) -> Flow[int]:
     """Redrive a group's dead letters in several calls, pausing the group until all are done."""
     if not group:
@@ -234,11 +263,13 @@ def _redrive_paused(
         explanation: Explanation = yield calls.inspection.explain(prefix, group, decode_explanation)
         owns_pause = explanation.group.held_reason == reason
     redriven = 0
+    if guard:
+        refs = yield from guard.admit(prefix, refs)
     ordered = sorted(refs, key=attrgetter("order"))
     chunks = list(calls.common.chunked(ordered, calls.dead_letters.MAX_REDRIVEN_PER_CALL))
     try:
         for chunk in reversed(chunks):  # Each goes ahead of the last, so no call has to go deep.
-            redriven += yield from _redrive(chunk, prefix)
+            redriven += yield from _redrive(chunk, guard, prefix)
     except (
         InvalidArgument
     ):  # The first chunk was refused. The earlier messages must be able to run.

@@ -19,7 +19,7 @@ from groupqueue.core.calls import Flow
 from groupqueue.core.calls.tasks import Cancellation
 from groupqueue.core.codec import Codec
 from groupqueue.core.inspection.dead_letter_ids import entry_sort_key, parse_cutoff
-from groupqueue.core.inspection.dead_letter_reader import DeadLetterReader
+from groupqueue.core.inspection.dead_letter_reader import DeadLetterReader, DeadLetterRef
 from groupqueue.core.inspection.error_summary import find_retrying
 from groupqueue.core.inspection.halted_group_finder import HaltFilter, find_halted
 from groupqueue.core.inspection.message_status import (
@@ -44,7 +44,7 @@ from groupqueue.core.operations.bulk_planner import (
     plan_retries,
 )
 from groupqueue.core.operations.cancellation import Canceller, GetResultMs, find_messages
-from groupqueue.core.operations.redrive_guard import RedriveGuard
+from groupqueue.core.operations.redrive_guard import RedriveGuard, describe_left
 from groupqueue.core.shard_router import Shards
 from groupqueue.exceptions import GroupQueueError, ServerOutOfMemory, ServerUnavailable, WrongShards
 
@@ -153,6 +153,7 @@ class _JobRunner:
         self._cutoffs: dict[int, str] = {}
         self._scan_cursors: dict[int, str] = {}
         self._failed_groups: set[str] = set()
+        self._left: set[DeadLetterRef] = set()
         self._failed_permanently = 0
         self._seconds_since_poll = 0.0
         self._definition: BulkJob | None = None
@@ -330,10 +331,15 @@ class _JobRunner:
         reason, interrupted = f"{PAUSE_REASON} by job {job.id}", set[str]()
         if job.total and definition.kind == "redrive":  # A previous worker started this job.
             interrupted = yield from find_paused_groups(prefix, reason)
+        guard = RedriveGuard(self._codec, definition.filter, self._cutoffs[shard], self._left)
         plan = plan_dead_letters(
-            definition, refs, isolate_groups=True, pause_reason=reason, interrupted=interrupted
+            definition,
+            refs,
+            isolate_groups=True,
+            pause_reason=reason,
+            interrupted=interrupted,
+            guard=guard,
         )
-        guard = RedriveGuard(self._codec, job.cutoff, to_tail=definition.to_tail)
         size = _get_batch_size(definition, calls.dead_letters.MAX_REDRIVEN_PER_CALL)
         process = partial(self._process_dead_letters, shard, guard, to_tail=definition.to_tail)
         return [_Batch(steps, process(steps)) for steps in batch_steps(plan, size)]
@@ -373,13 +379,18 @@ class _JobRunner:
         self, shard: int, guard: RedriveGuard, steps: Sequence[Step], *, to_tail: bool
     ) -> Flow[None]:
         """Redrive or drop a batch of dead letters. If that fails, run its steps one at a time."""
-        allowed = yield from self._select_allowed(shard, guard, steps, to_tail=to_tail)
+        allowed = []
+        for step in steps:
+            if to_tail and not self._failed_groups.isdisjoint(step.groups):
+                self._record_failure(step)  # These messages must not overtake the failed ones.
+            else:
+                allowed.append(step)
         if len(allowed) <= 1:
             for step in allowed:
                 yield from self._run_step(step, self._run_on_shard(shard, step.perform))
             return
 
-        merged = merge_redrives(allowed, to_tail=to_tail)
+        merged = merge_redrives(allowed, guard, to_tail=to_tail)
         try:
             changed = yield from self._run_on_shard(shard, merged.perform)
         except (*TRANSIENT_ERRORS, _LayoutChanged):
@@ -394,28 +405,6 @@ class _JobRunner:
             yield from self._process_dead_letters(shard, guard, [step], to_tail=to_tail)
             if changed and self._failed_groups.isdisjoint(step.groups):
                 self._add_to_log(step)  # The batch may have left this step nothing to change.
-
-    def _select_allowed(
-        self, shard: int, guard: RedriveGuard, steps: Sequence[Step], *, to_tail: bool
-    ) -> Flow[list[Step]]:
-        """Return the steps that wouldn't pass a failed message, and record the others as failed."""
-        refs = [ref for step in steps for ref in step.redriven]
-        left_out = yield from self._run_on_shard(
-            shard, lambda prefix: guard.check(prefix, shard, refs)
-        )
-        if left_out:
-            self.error = (
-                f"group {min(left_out)!r} was left out, because an earlier message of it has"
-                " failed again since the job was submitted"
-            )
-        allowed = []
-        for step in steps:
-            follows_failed_step = to_tail and not self._failed_groups.isdisjoint(step.groups)
-            if follows_failed_step or not left_out.isdisjoint(step.groups):
-                self._record_failure(step)
-            else:
-                allowed.append(step)
-        return allowed
 
     def _run_for_group(self, step: Step) -> Flow[None]:
         return self._run_step(step, self._shards.run_for_group(min(step.groups), step.run))
@@ -445,6 +434,11 @@ class _JobRunner:
             self._record_success(step, changed)
 
     def _record_success(self, step: Step, changed: int) -> None:
+        if left := self._left.intersection(step.redriven):
+            step = step.without(left)
+            self._progress = self._progress._replace(failed=self._progress.failed + len(left))
+            if not self._failed_groups:  # Don't hide an error.
+                self.error = describe_left(self._left)
         if changed:
             self._unlogged += changed
             self._add_to_log(step)

@@ -8,8 +8,10 @@ from dataclasses import replace
 from groupqueue.core.calls import Flow
 from groupqueue.core.calls.dead_letters import letters
 from groupqueue.core.codec import Codec
+from groupqueue.core.inspection.dead_letter_ids import NO_ENTRY
 from groupqueue.core.inspection.dead_letter_reader import (
     DeadLetterReader,
+    DeadLetterRef,
     newest_entries,
     validate_filter,
 )
@@ -55,12 +57,12 @@ def process_dead_letters(
     per_second: float | None = None,
     groups: set[str] | None = None,
     message_ids: set[str] | None = None,
-    guard: RedriveGuard | None = None,
+    left: set[DeadLetterRef] | None = None,
 ) -> Flow[int]:
     """Redrive or drop the matching dead letters, one shard at a time, and return the count.
 
     The affected groups and messages are added to `groups` and `message_ids`, even if the operation
-    is interrupted. A `guard` can leave groups out of a redrive.
+    is interrupted. If `left` is given, a `RedriveGuard` applies, and what it leaves is added there.
     """
     yield from validate_filter(shards, selection)
     # The filter is passed to the runner separately for each shard.
@@ -68,7 +70,7 @@ def process_dead_letters(
     if shards.layout.in_use > 1 and not (selection.entries or selection.cutoff):
         # Exclude messages that are dead-lettered while earlier shards are being processed.
         selection = replace(selection, cutoff=(yield from newest_entries(shards)))
-    runner = ForegroundRunner(job, codec, groups, message_ids, guard)
+    runner = ForegroundRunner(job, codec, groups, message_ids, left)
     shard_count = shards.layout.in_use
 
     def run_on_shard(prefix: str) -> Flow[int]:
@@ -80,8 +82,7 @@ def process_dead_letters(
             )
         shard_count = shards.layout.in_use
         selection.refuse_bare_entries(shard_count)
-        shard = shards.number(prefix)
-        return runner.run(prefix, selection.in_shard(shard), shard)
+        return runner.run(prefix, selection.in_shard(shards.number(prefix)))
 
     yield from run_unless_resharding(shards, kind, run_on_shard)
     return runner.processed
@@ -96,24 +97,29 @@ class ForegroundRunner:
         codec: Codec,
         groups: set[str] | None = None,
         message_ids: set[str] | None = None,
-        guard: RedriveGuard | None = None,
+        left: set[DeadLetterRef] | None = None,
     ) -> None:
         self.processed = 0
-        self._guard = guard
+        self._left = left
         self._groups = groups
         self._message_ids = message_ids
         self._job = job
         self._codec = codec
         self._delay_seconds = 0.0
 
-    def run(self, prefix: str, selection: DeadLetterFilter, shard: int = 0) -> Flow[int]:
+    def run(self, prefix: str, selection: DeadLetterFilter) -> Flow[int]:
         """Process a shard's matching dead letters, and return the total for all shards so far."""
         job = self._job
-        if not (selection.entries or selection.cutoff):
-            # Exclude later dead letters, such as redriven messages that fail again.
+        guard = None
+        is_open_ended = not (selection.entries or selection.cutoff)
+        if is_open_ended or self._left is not None:
             decode = dead_letters_decoder(self._codec)
             newest = yield letters(prefix, "+", "-", 1, newest_first=True, decode=decode)
-            selection = selection.before(newest.until)
+            if is_open_ended:  # Exclude redriven messages that fail again.
+                selection = selection.before(newest.until)
+            if self._left is not None:
+                newest_entry = newest.letters[0].entry if newest.letters else NO_ENTRY
+                guard = RedriveGuard(self._codec, selection, newest_entry, self._left)
         reader = DeadLetterReader(prefix, self._codec, selection)
         while reader.has_more:
             # Only a redrive to the front needs all of a group's dead letters in memory.
@@ -122,23 +128,20 @@ class ForegroundRunner:
             if job.kind == "redrive" and not (job.to_tail or len(selection.entries) == 1):
                 interrupted = yield from find_paused_groups(prefix, PAUSE_REASON)
                 interrupted &= {selection.group, *(ref.group for ref in refs)}
-            for step in plan_dead_letters(job, refs, interrupted=interrupted):
+            for step in plan_dead_letters(job, refs, interrupted=interrupted, guard=guard):
                 if self._delay_seconds:
                     yield self._delay_seconds
-                steps = [step]
-                if self._guard and (yield from self._guard.check(prefix, shard, step.redriven)):
-                    rest = [ref for ref in step.redriven if ref.group not in self._guard.left_out]
-                    steps = list(plan_dead_letters(job, rest))
-                self._delay_seconds = 0.0
-                for allowed in steps:
-                    yield from self._perform(prefix, allowed)
+                yield from self._perform(prefix, step)
         return self.processed
 
     def _perform(self, prefix: str, step: Step) -> Flow[None]:
-        if self._groups is not None:
-            self._groups.update(step.groups)
-        if self._message_ids is not None:
-            add_message_ids(self._message_ids, step.message_ids)
-        self.processed += yield from step.perform(prefix)
+        try:
+            self.processed += yield from step.perform(prefix)
+        finally:  # An interrupted step may have made changes too.
+            step = step.without(self._left or ())
+            if self._groups is not None:
+                self._groups.update(step.groups)
+            if self._message_ids is not None:
+                add_message_ids(self._message_ids, step.message_ids)
         if self._job.per_second:
-            self._delay_seconds += step.size / self._job.per_second
+            self._delay_seconds = step.size / self._job.per_second

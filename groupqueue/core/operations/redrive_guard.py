@@ -1,52 +1,128 @@
-"""Keep a slow redrive from passing an earlier step that fails again in the meantime."""
+"""Keep a redrive from running a step while the failure that it waited for is a dead letter.
+
+A *follower* is a dead letter that never failed itself: `dead_letter_group` set it aside behind a
+failed message, its *cause*.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from operator import attrgetter
 
+from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
-from groupqueue.core.inspection.dead_letter_ids import NO_ENTRY, parse_cutoff
-from groupqueue.core.inspection.dead_letter_reader import DeadLetterRef
-from groupqueue.core.inspection.dead_letters import get_order
+from groupqueue.core.generated_groups import has_steps
+from groupqueue.core.inspection.dead_letter_ids import NO_ENTRY
+from groupqueue.core.inspection.dead_letter_reader import DeadLetterRef, make_ref, split_by_group
+from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.inspection.recent_dead_letters import read_after
-from groupqueue.core.inspection.redrive_preview import has_steps
+from groupqueue.core.text_formatting import printable
 
 
 class RedriveGuard:
-    """Watches for redriven messages that are dead-lettered again after a cutoff."""
+    """Decides which dead letters of one shard a redrive must leave.
 
-    def __init__(self, codec: Codec, cutoff: str, *, to_tail: bool) -> None:
-        self.left_out: set[str] = set()
-        """The groups whose remaining dead letters mustn't be redriven."""
+    It reads all of the shard's dead letters when it first meets a follower, and then only new ones.
+
+    Args:
+        codec: The queue's codec.
+        selection: The redrive's filter. Entries without a cutoff are the operator's own choice, so
+            only a new failure holds them back. The admin adds a cutoff to entries that it chose.
+        newest_entry: The shard's newest dead letter when the redrive was requested.
+        left: Collects the dead letters that are left.
+    """
+
+    def __init__(
+        self, codec: Codec, selection: DeadLetterFilter, newest_entry: str, left: set[DeadLetterRef]
+    ) -> None:
         self._codec = codec
-        self._to_tail = to_tail
-        self._cursors = parse_cutoff(cutoff)
-        self._failed_orders: dict[str, int] = {}
-        """The lowest order of each group's messages that have failed again."""
+        self._is_explicit = bool(selection.entries) and not selection.cutoff
+        self._staying = defaultdict[str, dict[str, DeadLetterRef]](dict)
+        """The dead letters that haven't been admitted, by group and message id."""
+        self.cursor = newest_entry if self._is_explicit else NO_ENTRY
+        """The last entry that was read."""
+        self._left = left
 
-    def check(self, prefix: str, shard: int, refs: Sequence[DeadLetterRef]) -> Flow[set[str]]:
-        """Return the groups to leave out of the dead letters that are about to be redriven."""
-        steps = [ref for ref in refs if has_steps(ref.group, ref.message_id)]
-        if steps:
-            yield from self._read_failures(prefix, shard)
-        self.left_out.update(ref.group for ref in steps if self._would_pass_failure(ref))
-        return {ref.group for ref in steps if ref.group in self.left_out}
+    def admit(self, prefix: str, refs: Sequence[DeadLetterRef]) -> Flow[list[DeadLetterRef]]:
+        """Return the dead letters that may be redriven together, and add the others to `left`."""
+        now_ms = 0  # Nothing has expired by then.
+        if not self._is_explicit and any(ref.expires_ms < math.inf for ref in refs):
+            now_ms, *_ = yield calls.inspection.trend(prefix, minutes=1, last=0, decode=list)
+        if any(ref.cause_id or ref.expires_ms <= now_ms for ref in refs):
+            yield from self._read_new(prefix)
+        admitted = []
+        for group, selected in split_by_group(refs).items():
+            admitted += self._admit_group(self._staying[group], selected, now_ms)
+        return admitted
 
-    def _read_failures(self, prefix: str, shard: int) -> Flow[None]:
+    def _admit_group(
+        self, staying: dict[str, DeadLetterRef], selected: list[DeadLetterRef], now_ms: int
+    ) -> list[DeadLetterRef]:
+        # A message with a newer entry was redriven by someone else, and has failed again.
+        selected = [ref for ref in selected if staying.get(ref.message_id, ref).entry == ref.entry]
+        for ref in selected:
+            staying.pop(ref.message_id, None)
+        left = find_left(selected, staying.values(), now_ms)
+        staying.update((ref.message_id, ref) for ref in left)
+        self._left.update(left)
+        if any(ref.cause_id for ref in selected):  # A redrive to the tail keeps the given order.
+            selected.sort(key=attrgetter("order"))
+        return [ref for ref in selected if ref not in self._left]
+
+    def _read_new(self, prefix: str) -> Flow[None]:
         has_more = True
         while has_more:
-            after = self._cursors.get(shard, NO_ENTRY)
-            page, has_more = yield from read_after(prefix, self._codec, after)
+            page, has_more = yield from read_after(prefix, self._codec, self.cursor)
             for letter in page:
-                self._cursors[shard] = letter.entry
-                if letter.redriven:  # Any other message came after all of the selected ones.
-                    order = self._failed_orders.get(letter.group, get_order(letter))
-                    self._failed_orders[letter.group] = min(order, get_order(letter))
+                self.cursor = letter.entry
+                if has_steps(letter.group, letter.message.id):
+                    self._staying[letter.group][letter.message.id] = make_ref(letter)
 
-    def _would_pass_failure(self, ref: DeadLetterRef) -> bool:
-        if ref.group not in self._failed_orders:
-            return False
-        if self._to_tail:  # That gives up the order, but a follower still needs its cause.
-            return ref.is_follower
-        return self._failed_orders[ref.group] < ref.order
+
+def find_left(
+    selected: Collection[DeadLetterRef], others: Collection[DeadLetterRef], now_ms: float
+) -> list[DeadLetterRef]:
+    """Return those of a group's selected dead letters that must stay as long as the others do.
+
+    So must a cause that has expired by `now_ms`, because a worker would drop it.
+    """
+    refs = sorted((*selected, *others), key=attrgetter("order"))
+    selected_ids = {ref.message_id for ref in selected}
+    cause_ids = {ref.cause_id for ref in refs}
+    unvisited = {ref.message_id: ref for ref in refs}
+    blocked_causes = {ref.message_id for ref in others}
+    last_death_ms = 0  # Among the earlier dead letters that stay.
+    left = []
+    for ref in refs:
+        unvisited.pop(ref.message_id, None)
+        if ref.cause_id:
+            # A cause that failed again after a redrive to the tail has lost its place.
+            later_cause = unvisited.get(ref.cause_id)
+            overtakes_cause = later_cause is not None and later_cause.died_ms > ref.died_ms
+            # An order is the time of the first dead-lettering. Older failures are unrelated.
+            passes_new_failure = last_death_ms >= ref.order // 1000
+            must_stay = ref.cause_id in blocked_causes or overtakes_cause or passes_new_failure
+        else:
+            must_stay = ref.expires_ms <= now_ms and ref.message_id in cause_ids
+        if ref.message_id in selected_ids:
+            if not must_stay:
+                continue
+            left.append(ref)
+        blocked_causes.update((ref.message_id, ref.cause_id))
+        last_death_ms = max(last_death_ms, ref.died_ms)
+    return left
+
+
+def describe_left(left: Collection[DeadLetterRef]) -> str:
+    """Say how many dead letters a redrive has left, and what to do about them."""
+    text = (
+        f"Dead letters left, because an earlier step is still a dead letter: {len(left):,}, such as"
+        f" in group {printable(min(ref.group for ref in left))}. Redrive them along with that step."
+        " To run them without it, delete it first, or select their entries."
+    )
+    if expired := sum(not ref.cause_id for ref in left):
+        text += f" Of those, {expired:,} failed and then expired, and can only be run again."
+    return text

@@ -2,11 +2,13 @@
 -- FLAGS
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] position   front | tail  insert before or after the waiting messages
--- ARGV[2] count   integer       number of dead letters, 1..100
+-- ARGV[2] last_seen  string        the newest entry id that the caller has read, or "" to skip that check
+-- ARGV[3] count      integer       number of dead letters, 1..100
 -- then per entry: entry
--- Reply {dead letters redriven} | {"deep", group}; missing and invalid entries are ignored
+-- Reply {dead letters redriven} | {"deep", group} | {"unseen"}; missing and invalid entries are ignored
 --   Once a call has read about 2,000 waiting messages, it leaves the other groups, so the caller repeats it.
 --   "deep" means that nothing was redriven, because the group's letters belong behind more messages than one call reads.
+--   "unseen" means that nothing was redriven, because one of the groups may have a dead letter after `last_seen`.
 -- Invariants: at the front, messages return behind any leased messages, and in their original order among the other
 -- redriven messages that wait there; see dead_letters/_redrives.lua. At the tail, they return in the given order.
 -- Their attempts are reset and deduplication does not apply. A halted or paused group remains so, a halted one keeps
@@ -40,11 +42,13 @@
 --@include get_order
 --@include is_scheduled_due
 --@lazy promote_before_publish
+local MAX_UNSEEN = 500
 local MAX_READ = 2000
 local MAX_READ_BYTES = 4194304
 
 local to_front = ARGV[1] == "front"
-local count = tonumber(ARGV[2])
+local last_seen = ARGV[2]
+local count = tonumber(ARGV[3])
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "paused", "dead",
   "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
@@ -88,7 +92,7 @@ local function collect_groups()
   local groups_by_name = {}
   local seen = {}
   for number = 1, count do
-    local entry_id = ARGV[number + 2]
+    local entry_id = ARGV[number + 3]
     local letter = not seen[entry_id] and read_dead_letter(entry_id, number)
     seen[entry_id] = true
     if letter then
@@ -103,7 +107,21 @@ local function collect_groups()
       if group.width then read("HLEN", prefix .. ":wide") end -- Check the type of the key that set_width writes.
     end
   end
-  return groups
+  return groups, groups_by_name
+end
+
+-- Return whether one of the groups has a dead letter after `last_seen`, or there are too many to tell.
+local function has_unseen(groups_by_name)
+  local first = "(" .. last_seen
+  local total_bytes = 0
+  for _ = 1, MAX_UNSEEN do
+    local entries, bytes, next_first = read_dead_letters(shard, first, "+", 1)
+    if #entries == 0 then return false end
+    total_bytes = total_bytes + bytes
+    if groups_by_name[entries[1].fields.group or ""] or total_bytes > MAX_READ_BYTES then break end
+    first = next_first
+  end
+  return true
 end
 
 local read_count = 0
@@ -289,7 +307,9 @@ end
 
 -- The tail is behind the scheduled messages that are already due, as far as one call can promote them.
 if not to_front and is_scheduled_due(shard) then promote_before_publish(shard) end
-local groups, deep_name = select_groups(collect_groups())
+local requested, groups_by_name = collect_groups()
+if last_seen ~= "" and has_unseen(groups_by_name) then return { "unseen" } end
+local groups, deep_name = select_groups(requested)
 if #groups == 0 then return deep_name and { "deep", deep_name } or { 0 } end
 local entry_ids = {}
 for index, group in ipairs(groups) do

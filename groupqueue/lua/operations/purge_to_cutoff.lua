@@ -10,6 +10,7 @@
 -- Invariants: the cutoff identifies the group's last message at the time, and "covers" everything up to that message.
 -- Only a redrive can insert other messages before it. The search for it reads at most 1,000 messages or 4 MB. The
 -- scheduling records of holding messages beyond the first 1,000 are removed when they are due.
+-- With keep, a failed head also stays if later messages wait behind it.
 --@include open_shard
 --@include format_int
 --@include format_score
@@ -152,6 +153,14 @@ local function delete_covered(covered)
   increment(prefix .. ":backlog", tier, format_int(-covered))
 end
 
+-- Return whether messages that the operator hasn't seen are only held back by a failed head.
+local function would_release_later(covered)
+  if covered == 0 or covered == current.depth then return false end
+  local record = redis.call("HGET", prefix .. ":paused", group)
+  if record then return string.sub(record, 1, 7) == "halted " end -- A pause outlasts the purge.
+  return redis.call("HEXISTS", prefix .. ":failures", group) == 1
+end
+
 local covered = count_covered()
 if not covered then return { 0 } end
 local ids = read_first_ids(covered)
@@ -162,9 +171,12 @@ if may_include_redriven(covered, ids, subgroups) or is_too_large_to_trim(covered
 local deleted = covered
 local kept_ids = {}
 local leased = keeps_leased and count_leased(shard, group) or 0
-if keeps_leased then record_purged(shard, group, leased, covered) end
+local keeps_head = keeps_leased and leased == 0 and would_release_later(covered)
+if keeps_leased then record_purged(shard, group, keeps_head and 1 or leased, covered) end
 if leased > 0 then
   deleted = delete_behind_lease(shard, group, leased, covered, trim_list, kept_ids)
+elseif keeps_head then
+  deleted = delete_behind_lease(shard, group, 1, covered, trim_list, {})
 elseif covered > 0 then
   delete_covered(covered)
 end

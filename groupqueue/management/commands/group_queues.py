@@ -159,20 +159,11 @@ class Command(BaseCommand):
             _require_terminal(subcommand.name)
             if prompt:
                 self._confirm(prompt)
-        elif subcommand.get_warning and self._may_ask(options):
-            prompt = subcommand.get_warning(queue, options)
-            if prompt:
-                self._confirm(prompt)
         result = point_to_other_queues(queue.name, options, subcommand.handle(queue, options))
         self._print(queue, result, as_json=options["json"])
         self._print_warnings(result)
         if result.exit_code:
             raise CommandError(result.error, returncode=result.exit_code)
-
-    def _may_ask(self, options: Options) -> bool:
-        if options["json"] or options.get("yes"):
-            return False
-        return bool(sys.stdin and sys.stdin.isatty()) and self.stderr.isatty()
 
     def _print_warnings(self, result: Output) -> None:
         for warning in result.warnings:

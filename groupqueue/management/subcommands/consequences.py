@@ -14,11 +14,7 @@ from groupqueue.management.tables import MAX_LOOKUP_CALLS
 from groupqueue.queues import Queue
 from groupqueue.reports.effects import Effect
 from groupqueue.reports.message_details import MessageDetails, find_message
-from groupqueue.reports.undone_groups import read_waiting_undone
 
-ARGUMENTS_REMAIN = (
-    "A task's arguments can stay in its result, until that expires or drop-results deletes it."
-)
 GROUPS_CONTINUE = "Later messages in their groups will run without them, unless a group is paused."
 
 
@@ -37,13 +33,8 @@ def format_call(message: StoredMessage) -> str:
 
 def show_effect(effect: Effect, options: Options) -> str:
     """Return the lines of a prompt that state an effect, and remember it for `perform`."""
-    options["confirmed_effect"] = effect.summary
+    options["confirmed_effect"] = effect.confirmation
     return join_lines(effect.describe(format_call), effect.warn(format_call))
-
-
-def ask_about_undone_step(effect: Effect, options: Options) -> str:
-    """Return a prompt if an action that normally needs none would pass an earlier step."""
-    return join_lines(show_effect(effect, options), "Continue?") if effect.passes_step else ""
 
 
 def perform(effect: Effect, options: Options, act: Callable[[], ActionResult]) -> ActionResult:
@@ -57,24 +48,6 @@ def perform(effect: Effect, options: Options, act: Callable[[], ActionResult]) -
     if result.succeeded and effect.passes_step and shown is None:
         result = result.with_warning(effect.warn(format_call))
     return result
-
-
-def ask_about_undone_groups(queue: Queue, options: Options) -> str:
-    """Like `ask_about_undone_step`, for an action that lets a queue or a topic continue."""
-    undone = read_waiting_undone(queue, options.get("topic") or "")
-    options["confirmed_undone"] = bool(undone.names)
-    return join_lines(undone.warn(), "Continue?") if undone.names else ""
-
-
-def continue_groups(
-    queue: Queue, options: Options, act: Callable[[], ActionResult]
-) -> ActionResult:
-    """Act, and report any undone steps that `ask_about_undone_groups` didn't."""
-    if options.get("confirmed_undone"):
-        return act()
-    undone = read_waiting_undone(queue, options.get("topic") or "")
-    result = act()
-    return result.with_warning(undone.warn()) if result.succeeded and undone.names else result
 
 
 def append_consequence(result: ActionResult, consequence: str) -> ActionResult:

@@ -165,7 +165,7 @@ def _format_dead_letters(summary: DeadLetterSummary) -> str:
     rows = [
         (
             identifier(kind.latest.message.name) or EMPTY_VALUE,
-            len(kind.entries),
+            len(kind.letters),
             format_time(kind.first_at),
             format_time(kind.latest.died_at),
             excerpt(kind.latest.error) or EMPTY_VALUE,
@@ -186,6 +186,9 @@ def _format_dead_letters(summary: DeadLetterSummary) -> str:
         lines.append(
             f"showing {len(rows):,} of {summary.kind_count:,} errors; use --start to see the others"
         )
+    if summary.unlisted_followers:
+        followers = output.pluralize(summary.unlisted_followers, "later step")
+        lines.append(f"not listed: {followers}, dead-lettered behind other failures")
     lines.append(f"scanned the newest {summary.scanned:,} of {summary.total:,} dead letters")
     return "\n".join(lines)
 
@@ -214,7 +217,7 @@ def _dead_letters_to_dict(summary: DeadLetterSummary) -> dict[str, object]:
             "exception": kind.exception,
             "origin": kind.origin,
             "error": kind.latest.error,
-            "count": len(kind.entries),
+            "count": len(kind.letters),
             "first_at": kind.first_at.isoformat(timespec="milliseconds"),
             "last_at": kind.latest.died_at.isoformat(timespec="milliseconds"),
         }

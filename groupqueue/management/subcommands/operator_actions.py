@@ -5,6 +5,7 @@ The changes themselves are made by `groupqueue.actions`.
 
 from __future__ import annotations
 
+import contextlib
 from dataclasses import replace
 from functools import partial
 
@@ -27,19 +28,17 @@ from groupqueue.core.inspection.dead_letter_ids import NO_ENTRY
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.inspection.error_summary import read_errors
 from groupqueue.core.inspection.halted_group_finder import HaltFilter
+from groupqueue.core.inspection.recent_dead_letters import MAX_SCANNED
 from groupqueue.core.inspection.topic_messages import read_unfinished
 from groupqueue.core.operations.groups import count_purgeable, count_waiting
+from groupqueue.exceptions import GroupQueueError
 from groupqueue.management import arguments
 from groupqueue.management.base import Options, Subcommand, action_handler
 from groupqueue.management.output import excerpt, identifier, pluralize
 from groupqueue.management.subcommands.bulk_jobs import STOP_JOB
 from groupqueue.management.subcommands.consequences import (
-    ARGUMENTS_REMAIN,
     GROUPS_CONTINUE,
     append_consequence,
-    ask_about_undone_groups,
-    ask_about_undone_step,
-    continue_groups,
     format_call,
     join_lines,
     look_up,
@@ -61,15 +60,9 @@ from groupqueue.reports.effects import (
     describe_released,
     read_arrival,
     read_removal,
-)
-from groupqueue.reports.redrives import (
-    describe_redrive,
-    passes_step,
-    read_preview,
-    warn_about_redrive,
+    warn_about_expired,
 )
 from groupqueue.reports.topic_details import describe_unfinished
-from groupqueue.reports.undone_groups import read_undone_groups
 
 _PURGED_GROUP_CONTINUES = (
     "Delayed messages, and others that join the group later, will run unless it is paused."
@@ -103,16 +96,13 @@ def _pause_topic(context: ActionContext, options: Options) -> ActionResult:
 
 @action_handler
 def _resume_topic(context: ActionContext, options: Options) -> ActionResult:
-    return continue_groups(
-        context.queue, options, partial(topics.resume, context, options["topic"])
-    )
+    return topics.resume(context, options["topic"])
 
 
 @action_handler
 def _retry_topic(context: ActionContext, options: Options) -> ActionResult:
     topic, per_second = options["topic"], options["per_second"]
-    submit = partial(topics.submit_job, context, "retry", topic, per_second=per_second)
-    return continue_groups(context.queue, options, submit)
+    return topics.submit_job(context, "retry", topic, per_second=per_second)
 
 
 @action_handler
@@ -137,8 +127,8 @@ def _stop(context: ActionContext, _: Options) -> ActionResult:
 
 
 @action_handler
-def _start(context: ActionContext, options: Options) -> ActionResult:
-    return continue_groups(context.queue, options, partial(queues.start, context))
+def _start(context: ActionContext, _: Options) -> ActionResult:
+    return queues.start(context)
 
 
 @action_handler
@@ -187,50 +177,41 @@ def _cancel(context: ActionContext, options: Options) -> ActionResult:
 def _reschedule(context: ActionContext, options: Options) -> ActionResult:
     due = {"delay": options["delay"], "eta": options["eta"]}
     reschedule = partial(scheduled_messages.reschedule, context, options["id"], **due)
-    return perform(_read_arrival(context.queue, options), options, reschedule)
+    effect = read_arrival(context.queue, look_up(context.queue, options["id"], ""))
+    return perform(effect, options, reschedule)
 
 
 @action_handler
 def _redrive(context: ActionContext, options: Options) -> ActionResult:
-    selection = options.get("confirmed_selection") or arguments.get_dead_letter_selection(options)
-    previewed_cutoff = context.queue.newest_entries()
-    preview = read_preview(context.queue, selection)
-    shown = options.get("confirmed_preview")
-    if shown is not None and not preview.was_shown(shown):
-        return bulk.refuse_redrive()
-    result = _run_redrive(context, selection, previewed_cutoff, options)
-    if result.succeeded and shown is None:
-        for warning in warn_about_redrive(preview, format_call):
-            result = result.with_warning(warning)
-    return result
-
-
-def _run_redrive(
-    context: ActionContext, selection: DeadLetterFilter, previewed_cutoff: str, options: Options
-) -> ActionResult:
+    selection = arguments.get_dead_letter_selection(options)
     to_tail, per_second = options["to_tail"], options["per_second"]
     if options["background"]:
         return bulk.submit_job(
             context, "redrive", selection, to_tail=to_tail, per_second=per_second
         )
-    result = bulk.redrive(
-        context,
-        selection,
-        previewed_cutoff=previewed_cutoff,
-        to_tail=to_tail,
-        per_second=per_second,
-    )
-    if result.warnings:  # The hint's command would delete the dead letters that were left out.
-        return result
-    for key, option in (("upto", "cutoff"), ("until", "until")):
-        if cutoff := result.data.get(key):
-            command = format_command_line(context.queue.name, f"drop --{option} {cutoff}")
-            hint = (
-                f"To delete the queue's remaining dead letters, run `{command}`."
-                " If a redriven message fails again, that command will not delete it."
-            )
-            return replace(result, text=f"{result.text}\n{hint}")
+    result = bulk.redrive(context, selection, to_tail=to_tail, per_second=per_second)
+    if "until" in result.data and not (result.warnings or options["json"]):
+        with contextlib.suppress(GroupQueueError):  # The redrive itself has succeeded.
+            return append_consequence(result, _advise_on_rest(context.queue, result))
     return result
+
+
+def _advise_on_rest(queue: Queue, redrive: ActionResult) -> str:
+    """Say what to do with the dead letters that a redrive didn't select."""
+    page = queue.dead_letters(DeadLetterFilter(reason="group"), limit=1, scan_limit=MAX_SCANNED)
+    if page.letters:
+        command = format_command_line(queue.name, "redrive --reason group")
+        return f"To redrive the steps that were set aside behind failures, run `{command}`."
+    option = f"--until {redrive.data['until']}"
+    if "upto" in redrive.data:
+        option = f"--cutoff {redrive.data['upto']}"
+    if page.total > MAX_SCANNED:  # The older ones may include such steps.
+        return f"The option `{option}` excludes the redriven messages that fail again."
+    command = format_command_line(queue.name, f"drop {option}")
+    return (
+        f"To delete the queue's remaining dead letters, run `{command}`."
+        " If a redriven message fails again, that command will not delete it."
+    )
 
 
 @action_handler
@@ -248,10 +229,6 @@ def _read_start(queue: Queue, options: Options) -> Effect:
 
 def _read_removal(queue: Queue, options: Options) -> Effect:
     return read_removal(queue, look_up(queue, options["id"], options["group"] or ""))
-
-
-def _read_arrival(queue: Queue, options: Options) -> Effect:
-    return read_arrival(queue, look_up(queue, options["id"], ""))
 
 
 # Confirmation prompts ------------------------------------------------------------------
@@ -274,7 +251,7 @@ def _resume_prompt(queue: Queue, options: Options) -> str:
     rate = f" at {options['per_second']:g} per second" if options["per_second"] else ""
     return join_lines(
         "Each group retries its failed message, and then runs the later ones.",
-        read_undone_groups(queue).with_expired(halted).among(view.group for view in halted).warn(),
+        warn_about_expired(halted),
         f"Resume {count} ({bulk.describe_filter(selection)}){rate}?",
     )
 
@@ -306,7 +283,6 @@ def _purge_all_prompt(queue: Queue, options: Options) -> str:
         f"Queue {queue.name} has {pluralize(len(contents.messages), 'message')}"
         f" ({contents.describe()}).",
         GROUPS_CONTINUE,
-        ARGUMENTS_REMAIN,
         "Delete all that aren't running?",
     )
 
@@ -318,10 +294,10 @@ def _purge_prompt(queue: Queue, options: Options) -> str:
     options["confirmed_cutoff"] = explanation.cutoff
     if not count_purgeable(explanation.group):
         return ""
-    remaining = GroupEffects(queue, options["group"]).describe_purge(format_call)
+    effect = GroupEffects(queue, options["group"]).describe_purge(format_call)
     count = pluralize(count_waiting(explanation.group), "message")
     question = f"Delete {count} in group {identifier(options['group'])}?"
-    return join_lines(*remaining, _PURGED_GROUP_CONTINUES, ARGUMENTS_REMAIN, question)
+    return join_lines(effect, question)
 
 
 def _cancel_prompt(queue: Queue, options: Options) -> str:
@@ -330,10 +306,8 @@ def _cancel_prompt(queue: Queue, options: Options) -> str:
     if details.name:
         subject += f" ({identifier(details.name)})"
     is_stoppable = details.is_task and details.state == "running"
-    may_be_task = details.is_task or not details.message
     return join_lines(
         show_effect(read_removal(queue, details), options),
-        ARGUMENTS_REMAIN if may_be_task else "",
         f"Ask the running {subject} to stop?" if is_stoppable else f"Cancel {subject}?",
     )
 
@@ -348,29 +322,7 @@ def _cancel_topic_prompt(queue: Queue, options: Options) -> str:
     counts = describe_unfinished(queue.run(read))
     question = f"Cancel all waiting messages of {identifier(topic)}?"
     released = describe_released(queue, topic, errors, format_call)
-    return join_lines(counts, GROUPS_CONTINUE, released, ARGUMENTS_REMAIN, question)
-
-
-def _start_warning(queue: Queue, options: Options) -> str:
-    if options["group"] is None:
-        return ""
-    return ask_about_undone_step(_read_start(queue, options), options)
-
-
-def _reschedule_warning(queue: Queue, options: Options) -> str:
-    return ask_about_undone_step(_read_arrival(queue, options), options)
-
-
-def _redrive_warning(queue: Queue, options: Options) -> str:
-    selection = arguments.get_dead_letter_selection(options)
-    selection = replace(selection, cutoff=selection.cutoff or queue.newest_entries())
-    preview = read_preview(queue, selection)
-    if not passes_step(preview):
-        return ""
-    options["confirmed_selection"] = selection
-    options["confirmed_preview"] = preview.summary
-    warnings = warn_about_redrive(preview, format_call)
-    return join_lines(describe_redrive(preview), *warnings, "Redrive them?")
+    return join_lines(counts, GROUPS_CONTINUE, released, question)
 
 
 def _drop_prompt(queue: Queue, options: Options) -> str:
@@ -383,7 +335,6 @@ def _drop_prompt(queue: Queue, options: Options) -> str:
     options["confirmed_cutoff"] = bulk.get_shard_cutoff(queue)
     return join_lines(
         f"The queue has {pluralize(newest.total, 'dead letter')}.",
-        ARGUMENTS_REMAIN,
         f"Delete the selected dead letters ({bulk.describe_filter(selection)})?",
     )
 
@@ -519,13 +470,11 @@ WRITE_SUBCOMMANDS = (
         add_arguments=_add_resume_arguments,
         get_prompt=_resume_prompt,
         needs_confirmation=lambda options: options["group"] is None,
-        get_warning=_start_warning,
     ),
     Subcommand(
         name="retry",
         help="Retry a group's failed task or message now.",
         handle=_retry,
-        get_warning=_start_warning,
         add_arguments=arguments.add_group,
     ),
     EDIT,
@@ -539,14 +488,12 @@ WRITE_SUBCOMMANDS = (
         name="resume-topic",
         help="Resume a paused topic or task.",
         handle=_resume_topic,
-        get_warning=ask_about_undone_groups,
         add_arguments=arguments.add_topic,
     ),
     Subcommand(
         name="retry-topic",
         help="Submit a bulk job that retries a topic's failing groups now.",
         handle=_retry_topic,
-        get_warning=ask_about_undone_groups,
         add_arguments=_add_retry_topic_arguments,
     ),
     Subcommand(
@@ -566,7 +513,6 @@ WRITE_SUBCOMMANDS = (
         name="start",
         help="Start a stopped queue.",
         handle=_start,
-        get_warning=ask_about_undone_groups,
     ),
     Subcommand(
         name="rate",
@@ -598,7 +544,6 @@ WRITE_SUBCOMMANDS = (
         name="redrive",
         help="Move dead letters back to their groups.",
         handle=_redrive,
-        get_warning=_redrive_warning,
         add_arguments=_add_redrive_arguments,
     ),
     Subcommand(
@@ -626,7 +571,6 @@ WRITE_SUBCOMMANDS = (
         name="reschedule",
         help="Change when a scheduled message is due.",
         handle=_reschedule,
-        get_warning=_reschedule_warning,
         add_arguments=_add_reschedule_arguments,
     ),
     RUN_AGAIN,

@@ -84,7 +84,8 @@ def runs(queue: Queue, options: Options) -> Output:
 def run_again(context: ActionContext, options: Options) -> ActionResult:
     """Enqueue a finished task again."""
     effect = read_arrival(context.queue, look_up(context.queue, options["id"], ""))
-    return perform(effect, options, partial(reruns.run_again, context, options["id"]))
+    enqueue = partial(reruns.run_again, context, options["id"], keeps_letter=True)
+    return perform(effect, options, enqueue)
 
 
 def _run_again_prompt(queue: Queue, options: Options) -> str:

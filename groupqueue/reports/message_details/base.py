@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import time
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
@@ -12,7 +13,8 @@ from groupqueue.core.inspection.dead_letters import DeadLetter
 from groupqueue.core.inspection.explanations import Explanation, is_halted_by_later_message
 from groupqueue.core.inspection.message_finder import MessageLocation
 from groupqueue.core.inspection.message_status import FINAL_OUTCOMES
-from groupqueue.core.inspection.stored_messages import Scheduled, StoredMessage
+from groupqueue.core.inspection.snapshot import GroupView
+from groupqueue.core.inspection.stored_messages import Scheduled, StoredMessage, get_expiry_ms
 from groupqueue.core.message_history import History
 from groupqueue.core.task_results import Progress
 from groupqueue.outbox.row_inspector import OutboxRow
@@ -146,7 +148,8 @@ class MessageDetails:
         can_be_asked_to_stop = self.is_task and self.state == "running"
         if (self.state in _CANCELLABLE or can_be_asked_to_stop) and not self.asked_to_stop_at:
             actions += ("cancel",)
-        if self.can_run_again:
+        can_be_redriven = self.dead_letter and not has_expired(self.dead_letter.message)
+        if self.can_run_again and not can_be_redriven:
             actions += ("run-again",)
         return actions
 
@@ -173,6 +176,11 @@ class MessageDetails:
             return ("skip",)  # A retry would only park the group again.
         # A message that is snoozed, postponed or ahead of a halt can be retried too.
         return _HEAD_ACTIONS["retrying"]
+
+
+def has_expired(message: StoredMessage | GroupView) -> bool:
+    """Return whether a message, or a group's head, would be dropped instead of running."""
+    return get_expiry_ms(message) <= time.time() * 1000
 
 
 def get_visible_result(queue: str, details: MessageDetails) -> StoredMessage | None:
