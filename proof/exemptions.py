@@ -15,8 +15,13 @@ class Exemption(NamedTuple):
 
     name: str
     page: str
-    """Relative to the repository."""
+    """Relative to the repository, or a row from `cite_rare_case`."""
     sentence: str
+
+
+def cite_rare_case(row: int) -> str:
+    """Return the `page` of an exemption that quotes a row of the manual's table of rare cases."""
+    return f"docs/reference/rare-cases.md#{row}"
 
 
 FORGOTTEN_LEASE = Exemption(

@@ -25,7 +25,8 @@ _DECLARATION_HINT = (
     " task must not be assigned to a different name"
 )
 _MOVE_HINT = (
-    'If it has moved, see "Moving a task" in the manual (docs/how-to/tasks.md#moving-a-task)'
+    'If it has moved, see "Moving a task" in the manual'
+    " (docs/how-to/deploying-changes.md#moving-a-task)"
 )
 
 

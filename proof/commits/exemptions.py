@@ -13,7 +13,7 @@ from typing import Concatenate, ParamSpec
 
 from proof.commits.evidence import MARGIN_SECONDS, MAX_CALL_SECONDS, Call
 from proof.commits.history import Effect, History, Hold, Publication, Verdict
-from proof.exemptions import Exemption
+from proof.exemptions import Exemption, cite_rare_case
 
 P = ParamSpec("P")
 Period = tuple[float, float]
@@ -26,16 +26,10 @@ MAX_AFTERMATH_SECONDS = 120.0
 
 DURABLE = "docs/how-to/durable.md"
 GUARANTEES = "docs/concepts/guarantees.md"
-_OLDER_STATE = (
-    "If Redis returns to an older state, from a snapshot or a former primary, an operator's action"
-    " can be undone."
-)
-_BEFORE_RESTORE = (
-    "After a loss, stops, pauses and rate limits are restored first, but new messages can run until"
-    " then."
-)
+_OLDER_STATE = "The older state lacks the action"
+_BEFORE_RESTORE = "runs before the controls are restored"
 _OWN_CRASH = (
-    "If you kill only the [isolation process](leases.md#quarantine), or a worker dies while it's"
+    "If you kill only the isolation process, or a worker dies while it's"
     " reserved for one message, the crash counts against the message that was running."
 )
 _LOST_SLOT = (
@@ -215,7 +209,7 @@ def had_no_supervisor(history: History, message: Publication, pid: int, at: floa
 # Older states -------------------------------------------------------------------------------
 
 
-@_exempts("action rolled back", DURABLE, _OLDER_STATE)
+@_exempts("action rolled back", cite_rare_case(5), _OLDER_STATE)
 def was_undone(history: History, started: float, ended: float) -> bool:
     """The action overlaps the writes that a snapshot or a stale primary lacks."""
     return overlaps(history.rolled_back, started, ended)
@@ -235,8 +229,8 @@ def may_share_group(history: History, effect: Effect) -> bool:
 
 @_exempts(
     "superseded message brought back",
-    GUARANTEES,
-    "If Redis loses writes, a superseded message can still run.",
+    cite_rare_case(9),
+    "The loss undoes the merge.",
 )
 def was_brought_back(
     history: History, message: Publication, successor: Publication, overtaken_at: float
@@ -258,7 +252,7 @@ def was_brought_back(
 # Controls -----------------------------------------------------------------------------------
 
 
-@_exempts("new message before a control was back", DURABLE, _BEFORE_RESTORE)
+@_exempts("new message before a control was back", cite_rare_case(6), _BEFORE_RESTORE)
 def was_sent_before_restore(
     history: History, hold: Hold, message: Publication, claimed_at: float
 ) -> bool:
@@ -268,7 +262,7 @@ def was_sent_before_restore(
     return is_new and claimed_at < hold.seen_at and _is_during_restore(losses, claimed_at)
 
 
-@_exempts("control rolled back", DURABLE, _OLDER_STATE)
+@_exempts("control rolled back", cite_rare_case(5), _OLDER_STATE)
 def was_control_undone(history: History, hold: Hold, claimed_at: float) -> bool:
     """The older state precedes the control or its restore, and the claim soon followed."""
     restored_by = [end + MAX_RESTORE_SECONDS for _start, end in _list_early_losses(history, hold)]
@@ -293,7 +287,7 @@ def _is_during_restore(losses: Iterable[Period], at: float) -> bool:
 # Limits -------------------------------------------------------------------------------------
 # These depend on all claims of a group or key, so their checks apply and count them.
 
-RATE_MISSING = _declare("rate limit not yet restored", DURABLE, _BEFORE_RESTORE)
+RATE_MISSING = _declare("rate limit not yet restored", cite_rare_case(6), _BEFORE_RESTORE)
 """From a loss until the limit is seen again, for at most MAX_AFTERMATH_SECONDS."""
 RATE_USAGE_LOST = _declare(
     "usage of a rate limit lost",
@@ -306,7 +300,7 @@ SLOT_LOST = _declare("call without its slot", "docs/reference/concurrency.md", _
 SLOW_MACHINE = _declare(
     "slow machine",
     GUARANTEES,
-    "Every ready group is [eventually claimed](priorities.md), whatever its priority.",
+    "Every ready group is eventually claimed, whatever its priority.",
 )
 """While the load lasts, up to ten seconds of each time in which no group made progress."""
 

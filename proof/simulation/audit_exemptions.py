@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from proof.exemptions import cite_rare_case
 from proof.simulation.history import History, Message
 from proof.simulation.servers import EPOCH
 
@@ -19,7 +20,7 @@ TOLERANCE_MS = 1000
 class AuditExemption:
     name: str
     page: str
-    """Relative to docs/."""
+    """Relative to the repository, or a row from `cite_rare_case`."""
     sentence: str
     condition: Callable[..., bool]
 
@@ -46,7 +47,7 @@ def _exemption(
 
 @_exemption(
     "second copy after resharding",
-    "internals/durability.md",
+    "docs/internals/durability.md",
     "Until every process has the new `SHARDS`, a loss can leave a message on both its old and its"
     " new shard.",
 )
@@ -61,9 +62,8 @@ def may_move_twice(history: History) -> bool:
 
 @_exemption(
     "dedup key dropped by resharding",
-    "how-to/durable.md",
-    "The dedup keys of finished messages, and of those published just after a loss during"
-    " resharding.",
+    cite_rare_case(10),
+    "was published just after a loss during resharding",
 )
 def may_drop_key(history: History, message: Message) -> bool:
     """The loss and then the message fall within a resharding."""
@@ -77,7 +77,7 @@ def may_drop_key(history: History, message: Message) -> bool:
 
 @_exemption(
     "time from a clock that went back",
-    "internals/durability.md",
+    "docs/internals/durability.md",
     "If the server's clock has gone back, a restored dead letter's time can differ by as much.",
 )
 def may_shift_time(history: History, difference_ms: int) -> bool:
@@ -87,7 +87,7 @@ def may_shift_time(history: History, difference_ms: int) -> bool:
 
 @_exemption(
     "tie of due times",
-    "internals/durability.md",
+    "docs/internals/durability.md",
     "Messages that are due in the same millisecond are restored in order of primary key, although"
     " a shard orders them by id.",
 )
@@ -99,7 +99,7 @@ def is_tied(_history: History, first: Message, second: Message) -> bool:
 
 @_exemption(
     "rescheduled in the same millisecond",
-    "internals/durability.md",
+    "docs/internals/durability.md",
     "A message that is rescheduled to run at once can be restored ahead of those that were stored"
     " in the same millisecond.",
 )
@@ -115,9 +115,8 @@ def is_rescheduled_beside(history: History, behind: Message, position_us: int) -
 
 @_exemption(
     "delayed message ahead of a new position",
-    "reference/scheduling.md",
-    "After a loss, a delayed task that was due at the time of that save can be restored ahead of"
-    " it.",
+    cite_rare_case(2),
+    "the delayed step was due at the time of that save",
 )
 def is_due_before_new_position(_history: History, behind: Message, position_us: int) -> bool:
     """The message that the shard has behind was due when the other's position was replaced."""
@@ -126,7 +125,7 @@ def is_due_before_new_position(_history: History, behind: Message, position_us: 
 
 @_exemption(
     "overlapping transactions across pages",
-    "internals/durability.md",
+    "docs/internals/durability.md",
     "Messages from overlapping transactions may then be restored in another order than the shard"
     " had.",
 )
@@ -137,7 +136,7 @@ def have_overlapped(_history: History, first: Message, second: Message) -> bool:
 
 @_exemption(
     "overlapping transactions in commit order",
-    "internals/durability.md",
+    "docs/internals/durability.md",
     "Without pages, their rows are kept either in the shard's order or in the order of their"
     " commits",
 )
@@ -149,7 +148,7 @@ def follow_commits(_history: History, ahead: Message, behind: Message) -> bool:
 
 @_exemption(
     "redriven behind a lease",
-    "internals/durability.md",
+    "docs/internals/durability.md",
     "Messages that were redriven to the front precede all others",
 )
 def may_pass_head(_history: History, second_order: str) -> bool:

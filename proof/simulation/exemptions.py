@@ -10,6 +10,7 @@ import itertools
 from collections.abc import Callable
 from typing import NamedTuple
 
+from proof.exemptions import cite_rare_case
 from proof.simulation.history import NEVER, Action, Control, History, Loss, Message, Run
 from proof.simulation.steps import TOPIC, WHOLE_QUEUE
 from proof.simulation.violations import MAX_RESTORE_SECONDS, Violation, list_removals
@@ -25,7 +26,7 @@ Condition = Callable[[History, Violation], bool]
 class Exemption(NamedTuple):
     name: str
     page: str
-    """Relative to docs/."""
+    """Relative to the repository, or a row from `cite_rare_case`."""
     sentence: str
     applies: Condition
 
@@ -54,9 +55,8 @@ def _exemption(name: str, page: str, sentence: str) -> Callable[[Condition], Con
 
 @_exemption(
     "action undone by an older state",
-    "how-to/durable.md",
-    "If Redis returns to an older state, from a snapshot or a former primary, an operator's action"
-    " can be undone. A failover to a replica that lags does the same.",
+    cite_rare_case(5),
+    "The older state lacks the action",
 )
 def _is_action_undone(history: History, violation: Violation) -> bool:
     """The action falls between the older state and the return to it, and the claim follows."""
@@ -69,9 +69,8 @@ def _is_action_undone(history: History, violation: Violation) -> bool:
 
 @_exemption(
     "action inside a transaction",
-    "how-to/durable.md",
-    "If Redis loses data in between, the relay can restore the messages as they were before the"
-    " action.",
+    cite_rare_case(11),
+    "The loss falls between the action and the transaction's end.",
 )
 def _is_lost_before_commit(history: History, violation: Violation) -> bool:
     """The loss falls between the action and the end of its transaction, and so does a restore.
@@ -88,9 +87,8 @@ def _is_lost_before_commit(history: History, violation: Violation) -> bool:
 
 @_exemption(
     "interrupted action",
-    "how-to/durable.md",
-    "If Redis fails or loses data during an action, the call raises `ServerUnavailable`, and so can"
-    " a purge during resharding. Repeat the action.",
+    cite_rare_case(7),
+    "The action is under way, and raises `ServerUnavailable`.",
 )
 def _is_interrupted(history: History, violation: Violation) -> bool:
     """The action began, a loss followed, and the claim came before the action had succeeded."""
@@ -104,7 +102,7 @@ def _is_interrupted(history: History, violation: Violation) -> bool:
 
 @_exemption(
     "skipped message that was moved twice",
-    "internals/durability.md",
+    "docs/internals/durability.md",
     "An operator who skips such a message only removes one of the copies.",
 )
 def _is_second_copy(history: History, violation: Violation) -> bool:
@@ -137,9 +135,8 @@ def _is_second_copy(history: History, violation: Violation) -> bool:
 
 @_exemption(
     "removed message from a stalled process",
-    "how-to/durable.md",
-    "A process may stall after reading a message's outbox row. If you then remove, skip or change"
-    " the message, and Redis loses its data, that process can still send the message as it was.",
+    cite_rare_case(5),
+    "the message has a stalled sender",
 )
 def _is_sent_after_removal(history: History, violation: Violation) -> bool:
     """The order is: the row is read, the action, the loss, the send, the claim."""
@@ -157,9 +154,8 @@ def _is_sent_after_removal(history: History, violation: Violation) -> bool:
 
 @_exemption(
     "cancelled while running during a loss",
-    "reference/tasks.md",
-    "Just after such a loss, a running task counts as waiting, so `cancel()` can return `True` for"
-    " it. That task may still take effect, even after a later task of its group.",
+    cite_rare_case(8),
+    "It was running, so it counts as waiting and `cancel()` returns `True`.",
 )
 def _was_running_during_loss(history: History, violation: Violation) -> bool:
     """The loss falls after the claim, and before both the run's end and the cancellation's."""
@@ -173,9 +169,8 @@ def _was_running_during_loss(history: History, violation: Violation) -> bool:
 
 @_exemption(
     "cancelled repeat",
-    "reference/tasks.md",
-    "`cancel()` can also return `True` for a task that has already run, if a loss would repeat it"
-    " or happens during the call.",
+    cite_rare_case(8),
+    "it had run, and the loss would repeat it or happens during `cancel()`",
 )
 def _is_repeat_cancelled(history: History, violation: Violation) -> bool:
     """The loss falls between the run and the cancellation's end, and could have repeated it."""
@@ -190,9 +185,9 @@ def _is_repeat_cancelled(history: History, violation: Violation) -> bool:
 
 
 @_exemption(
-    "delayed message after a snapshot",
-    "how-to/durable.md",
-    "After a restart from a snapshot, a delayed message can overtake restored messages.",
+    "delayed message in an older state",
+    cite_rare_case(2),
+    "The older state has the delayed step but not the earlier one",
 )
 def _is_delayed_in_snapshot(history: History, violation: Violation) -> bool:
     """The older state has the delayed message, which is claimed before the other one is back."""
@@ -210,7 +205,7 @@ def _is_delayed_in_snapshot(history: History, violation: Violation) -> bool:
 
 @_exemption(
     "purged while running",
-    "reference/api.md",
+    "docs/reference/api.md",
     "A running handler isn't stopped, but loses its lease: its outcome is discarded, and a later"
     " message can start beside it.",
 )
@@ -224,9 +219,8 @@ def _was_purged_while_running(history: History, violation: Violation) -> bool:
 
 @_exemption(
     "lease lost after a request to stop",
-    "reference/tasks.md",
-    "A durable queue doesn't restore that task, so the next task of its group may start while it's"
-    " still running.",
+    cite_rare_case(8),
+    "it was only asked to stop: that request is lost, and the task isn't restored",
 )
 def _has_lost_its_lease(history: History, violation: Violation) -> bool:
     """A cancellation and a loss fall between the two claims, so the next message is delivered."""
@@ -244,7 +238,7 @@ def _has_lost_its_lease(history: History, violation: Violation) -> bool:
 
 @_exemption(
     "waiting row left by a purge",
-    "how-to/durable.md",
+    "docs/how-to/durable.md",
     "It leaves the rows that have a delay, expiry or dedup key",
 )
 def _is_left_by_purge(history: History, violation: Violation) -> bool:
@@ -259,7 +253,7 @@ def _is_left_by_purge(history: History, violation: Violation) -> bool:
 
 @_exemption(
     "skipped message",
-    "concepts/guarantees.md",
+    "docs/concepts/guarantees.md",
     "A group that you let continue without a message gives up that message's place in the order.",
 )
 def _has_given_up_place(history: History, violation: Violation) -> bool:
@@ -279,9 +273,8 @@ def _has_given_up_place(history: History, violation: Violation) -> bool:
 
 @_exemption(
     "control undone by an older state",
-    "how-to/durable.md",
-    "Operator actions are saved in the database too, so that a loss doesn't undo them, unless Redis"
-    " returns to an older state",
+    cite_rare_case(5),
+    "The older state lacks the action",
 )
 def _is_control_undone(history: History, violation: Violation) -> bool:
     """The older state precedes a resume. If it precedes a pause, that isn't back yet."""
@@ -299,8 +292,8 @@ def _is_control_undone(history: History, violation: Violation) -> bool:
 
 @_exemption(
     "removal lost before it was saved",
-    "how-to/durable.md",
-    "Changes to stops, pauses and rate limits that the relay hadn't saved yet.",
+    cite_rare_case(6),
+    "The relay hadn't saved the change",
 )
 def _is_removal_saved_too_late(history: History, violation: Violation) -> bool:
     """The loss falls between the removal and its save, so the control can be restored first."""
@@ -315,7 +308,7 @@ def _is_removal_saved_too_late(history: History, violation: Violation) -> bool:
 
 @_exemption(
     "removal without a mirror token",
-    "internals/durability.md",
+    "docs/internals/durability.md",
     "If a loss leaves it without any token, a removal that precedes the restore is undone.",
 )
 def _is_removal_before_restore(history: History, violation: Violation) -> bool:
@@ -332,8 +325,8 @@ def _is_removal_before_restore(history: History, violation: Violation) -> bool:
 
 @_exemption(
     "pause lost before it was saved",
-    "how-to/durable.md",
-    "Changes to stops, pauses and rate limits that the relay hadn't saved yet.",
+    cite_rare_case(6),
+    "The relay hadn't saved the change",
 )
 def _is_pause_saved_too_late(history: History, violation: Violation) -> bool:
     """The loss falls between the pause and its saving, and the claim precedes its restore."""
@@ -346,9 +339,8 @@ def _is_pause_saved_too_late(history: History, violation: Violation) -> bool:
 
 @_exemption(
     "new message before the controls are back",
-    "how-to/durable.md",
-    "After a loss, stops, pauses and rate limits are restored first, but new messages can run until"
-    " then. A message counts as new until its row is kept",
+    cite_rare_case(6),
+    "a new message, one whose row isn't kept yet, runs before the controls are restored",
 )
 def _is_new_before_restore(history: History, violation: Violation) -> bool:
     """The message was sent, rather than restored, and claimed before the pause was back."""
@@ -364,9 +356,8 @@ def _is_new_before_restore(history: History, violation: Violation) -> bool:
 
 @_exemption(
     "new message after a loss during resharding",
-    "operations/resharding.md",
-    "The other groups are restored once resharding has ended. Until then, a new message can run"
-    " although its group was paused.",
+    cite_rare_case(13),
+    "a new message, which can run although the group was paused",
 )
 def _is_new_during_resharding(history: History, violation: Violation) -> bool:
     """The loss, the send and the claim fall within one resharding, in that order."""
@@ -386,9 +377,8 @@ def _is_new_during_resharding(history: History, violation: Violation) -> bool:
 
 @_exemption(
     "stop missing on a shard that was added again",
-    "operations/resharding.md",
-    "If you remove a shard and add it again before a lost stop or paused topic has been restored,"
-    " that shard lacks it.",
+    cite_rare_case(13),
+    "you remove a shard and add it again before the control is restored",
 )
 def _is_shard_added_again(history: History, violation: Violation) -> bool:
     """Two runs of resharding end after the loss, before the relay has had time to restore."""
@@ -407,8 +397,8 @@ def _is_shard_added_again(history: History, violation: Violation) -> bool:
 
 @_exemption(
     "stop unsaved on a shard that was to be removed",
-    "how-to/durable.md",
-    "Changes to stops, pauses and rate limits that the relay hadn't saved yet.",
+    cite_rare_case(6),
+    "The relay hadn't saved the change",
 )
 def _is_saved_in_part(history: History, violation: Violation) -> bool:
     """The loss precedes the save, which only counts the shards that a resharding would leave."""
@@ -430,7 +420,7 @@ def _is_saved_in_part(history: History, violation: Violation) -> bool:
 
 @_exemption(
     "repeat without an acknowledgement",
-    "concepts/guarantees.md",
+    "docs/concepts/guarantees.md",
     "A stored message is redelivered until it's acknowledged",
 )
 def _is_redelivery(history: History, violation: Violation) -> bool:
@@ -447,9 +437,8 @@ def _is_redelivery(history: History, violation: Violation) -> bool:
 
 @_exemption(
     "repeat of a recent message",
-    "how-to/durable.md",
-    "Those that finished within about twice `RELAY_INTERVAL`. This period is longer if the relay is"
-    " behind or can't reach the database.",
+    cite_rare_case(1),
+    "finished within about twice `RELAY_INTERVAL` (longer if the relay is behind",
 )
 def _was_lost_before_deletion(history: History, violation: Violation) -> bool:
     """The loss came soon after the run, and the message was sent again before its row was gone."""
@@ -466,8 +455,8 @@ def _was_lost_before_deletion(history: History, violation: Violation) -> bool:
 
 @_exemption(
     "repeat from a stalled process",
-    "how-to/durable.md",
-    "Those whose row a stalled process had read before the loss, and sends afterwards.",
+    cite_rare_case(1),
+    "it has a stalled sender",
 )
 def _is_stalled_repeat(history: History, violation: Violation) -> bool:
     """The loss falls between reading the row and sending it."""
@@ -479,8 +468,8 @@ def _is_stalled_repeat(history: History, violation: Violation) -> bool:
 
 @_exemption(
     "repeat from a snapshot",
-    "how-to/durable.md",
-    "Everything that a restored snapshot still holds.",
+    cite_rare_case(1),
+    "the older state still holds it",
 )
 def _is_repeat_from_snapshot(history: History, violation: Violation) -> bool:
     """The older state is from between the message's first send and the deletion of its row."""
@@ -492,8 +481,8 @@ def _is_repeat_from_snapshot(history: History, violation: Violation) -> bool:
 
 @_exemption(
     "repeat after the retention period",
-    "how-to/durable.md",
-    "`once=True` skips the repeats, within its retention period.",
+    cite_rare_case(1),
+    "within its retention period",
 )
 def _is_repeat_after_retention(history: History, violation: Violation) -> bool:
     """The row was gone, and a snapshot or a stalled process repeated the task after the period."""
@@ -508,8 +497,8 @@ def _is_repeat_after_retention(history: History, violation: Violation) -> bool:
 
 @_exemption(
     "superseded call after a loss",
-    "concepts/guarantees.md",
-    "If Redis loses writes, a superseded message can still run.",
+    cite_rare_case(9),
+    "The loss undoes the merge.",
 )
 def _is_superseded_after_loss(history: History, violation: Violation) -> bool:
     """The loss falls between the call's commit and its claim."""
@@ -524,9 +513,8 @@ def _is_superseded_after_loss(history: History, violation: Violation) -> bool:
 
 @_exemption(
     "old call supersedes before the loss is detected",
-    "concepts/guarantees.md",
-    "Without `once`, a repeated message from a stalled process can supersede a newer one, if the"
-    " stall lasts under a minute and no worker has detected the loss.",
+    cite_rare_case(9),
+    "a sender that stalled for under a minute, and an undetected loss",
 )
 def _is_superseded_by_repeat(history: History, violation: Violation) -> bool:
     """An older call was sent after a loss, and claimed before a worker detected that loss."""

@@ -38,9 +38,11 @@ def test_waiting_calls_run_after_their_app_is_renamed(
         "from store.tasks import print_labels; print(print_labels.enqueue(1).id)"
     ).strip()
 
-    alias, loader, moved = blocks(section(DOCS / "how-to" / "tasks.md", "Moving a task"), "python")
+    alias, loader, moved = blocks(
+        section(DOCS / "how-to" / "deploying-changes.md", "Moving a task"), "python"
+    )
     project.write(Block("python", f'{settings}INSTALLED_APPS.remove("store")\n'), alias, moved)
-    assert "tasks.md#moving-a-task" in project.shell(RUN.format(advance="False"))
+    assert "deploying-changes.md#moving-a-task" in project.shell(RUN.format(advance="False"))
     project.write(loader)
     project.shell("from shop.tasks import print_labels; print_labels.enqueue(2)")
 

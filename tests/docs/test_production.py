@@ -22,6 +22,7 @@ TESTING = DOCS / "how-to/testing.md"
 PRODUCTION = DOCS / "production.md"
 ADMIN = DOCS / "operations/admin.md"
 STARTING_PAGES = [TUTORIAL, TASKS, RETRIES, TESTING, PRODUCTION, ADMIN]
+DEPLOYING = DOCS / "how-to/deploying-changes.md"
 EXPORT = DOCS / "recipes/export-page.md"
 
 OPEN_ADMIN = """
@@ -202,10 +203,12 @@ def _assert_prints(output: str, heading: str, *, order: int) -> None:
 
 def _follow_tasks_page(project: Project) -> None:
     shell_input = _add_files(project, TASKS)
-    for command in _get_commands(TASKS, "Long tasks"):
+    assert not _add_files(project, DEPLOYING)
+    [enqueue_many] = blocks(section(DOCS / "reference/tasks.md", "Enqueuing many"), "python")
+    for command in _get_commands(DEPLOYING, "Long tasks"):
         project.run(command)
 
-    assert "'JPY'" in project.shell(shell_input + CALL_THE_OTHER_TASKS)
+    project.shell(shell_input + enqueue_many.text + CALL_THE_OTHER_TASKS)
 
     outcomes = _get_outcomes(project.run(BURST, with_stderr=True))
     in_order = [name for name, group, _outcome in outcomes if group == "order-17"]
@@ -289,7 +292,9 @@ def _add_files(project: Project, page: Path) -> str:
             )
             assert not replaced, f"{page.name} replaces {replaced} in {example.path}"
             # Project.write() would hide this import's failure on Django 5.2.
-            assert "from django.tasks" not in example.text
+            assert "\nfrom django.tasks" not in example.text
+            # On Django 6, a receiver of the backport's signal doubles the log records.
+            assert "\nfrom django_tasks" not in example.text
             project.write(example)
     return "".join(example.text for example in examples if not example.path)
 

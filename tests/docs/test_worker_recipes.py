@@ -67,7 +67,9 @@ def get_recipients(output: str) -> list[str]:
 
 
 def test_long_task_continues_in_the_next_worker(shop: Project):
-    files = [block for block in blocks((DOCS / "how-to/tasks.md").read_text()) if block.path]
+    files = [
+        block for block in blocks((DOCS / "how-to/deploying-changes.md").read_text()) if block.path
+    ]
     install(shop, *files, Block("python", SETTINGS), Block("python", STOP_AT_SECOND_MAIL))
     shop.shell(START_MAILING)
 

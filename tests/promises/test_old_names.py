@@ -22,7 +22,7 @@ from tests.markdown import DOCS, PAGES, coded, rows, section
 
 pytestmark = pytest.mark.filterwarnings("error::DeprecationWarning")
 
-TABLE = DOCS / "upgrading.md"
+TABLE = DOCS / "upgrading-older.md"
 
 
 def test_table_lists_every_old_name():

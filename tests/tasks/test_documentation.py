@@ -107,7 +107,7 @@ def test_celery_guide_finds_the_last_attempt_despite_snoozes(define: Define) -> 
 def test_table_of_conversions_shows_what_arrives(define: Define) -> None:
     jobs = define("@task\ndef job(value): calls.append(value)")
     names = {"QueryDict": QueryDict, "mark_safe": mark_safe, "Source": Source}
-    table = rows(PAGE, "Task arguments")
+    table = rows(DOCS / "reference/tasks.md", "Arguments")
     assert len(table) == 6
 
     for passed, received, _advice in table:
@@ -153,7 +153,7 @@ def test_upgrade_guide_finds_the_renamed_groups(define: Define, settings: Any) -
         jobs.ordered.enqueue("unsent", Source.SHOP)
         transaction.get_connection().run_on_commit.clear()  # As if the process had died.
 
-    guide = (DOCS / "upgrading.md").read_text().splitlines()
+    guide = (DOCS / "upgrading-older.md").read_text().splitlines()
     commands = [line for line in guide if "group_queues" in line and line.endswith(" Source.")]
     output = "".join(run_cli(*shlex.split(line.split("|")[0])[3:]).stdout for line in commands)
 

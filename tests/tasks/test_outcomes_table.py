@@ -16,7 +16,7 @@ from support.servers import wait_until
 from tests.markdown import DOCS, coded, rows
 from tests.tasks.conftest import Define
 
-TABLE = rows(DOCS / "how-to/tasks.md", "Outcomes")
+TABLE = rows(DOCS / "reference/tasks.md", "Outcomes")
 SIGNALS = ["message_succeeded", "message_failed", "message_dead", "message_expired", "group_halted"]
 # The keys are in the order of the table, and the values are the bodies of the tasks.
 SCENARIOS = {

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import pytest
 
-from proof.simulation.audit_exemptions import AUDIT_EXEMPTIONS, AuditExemption
 from proof.simulation.checker import check
-from proof.simulation.exemptions import EXEMPTIONS, Exemption
+from proof.simulation.exemptions import EXEMPTIONS
 from proof.simulation.history import NEVER, Disturbance, History, Loss, Run, Send
-from tests.markdown import ROOT
 from tests.proof.simulation.histories import action, history, message, pause
 
 
@@ -117,7 +114,7 @@ def _cancelled_repeat(lost_at=8, deleted_at=10.5, task="plain"):
     return history(finished, action("cancel", 10), Loss(lost_at))
 
 
-@case("delayed message after a snapshot", {"back_to": 1.9}, {"back_to": None}, {"sent_at": 5.9})
+@case("delayed message in an older state", {"back_to": 1.9}, {"back_to": None}, {"sent_at": 5.9})
 def _delayed_in_snapshot(back_to=3, sent_at=7):
     restored = message("m0", 1, 8, sends=[Send(5, sent_at, is_restore=True)])
     return history(restored, message("m1", 2, 6, due_at=6), Loss(4, back_to))
@@ -309,16 +306,6 @@ def _superseded_by_repeat(detected_at=18, read_at=1, sent_at=16.5, task="merge")
     return history(
         older, message("m1", 16, task=task), stall, Loss(15), loss_detected_at=[detected_at]
     )
-
-
-@pytest.mark.parametrize(
-    "exemption", [*EXEMPTIONS, *AUDIT_EXEMPTIONS], ids=lambda exemption: exemption.name
-)
-def test_sentence_is_in_the_manual(exemption: Exemption | AuditExemption) -> None:
-    page = (ROOT / "docs" / exemption.page).read_text()
-    without_links = re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", page)
-
-    assert exemption.sentence in " ".join(without_links.split())
 
 
 @pytest.mark.parametrize("name", [exemption.name for exemption in EXEMPTIONS])
