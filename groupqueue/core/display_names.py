@@ -47,6 +47,15 @@ def abbreviate_ungrouped(group: str, message_id: str = "") -> str:
     return f"…{group[-8:]}" if is_ungrouped else ""
 
 
+def shorten_name(name: str, max_length: int) -> str:
+    """Cut the middle out of a long name, whose end has a task's function or a group's id."""
+    if len(name) <= max_length:
+        return name
+    start_length = max_length // 4
+    end_length = max_length - start_length - 1
+    return f"{name[:start_length]}…{name[-end_length:]}"
+
+
 def abbreviate_group(group: str, name: str = "") -> str:
     """Return a short label for a generated group, or the name of any other group.
 

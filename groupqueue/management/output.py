@@ -16,7 +16,7 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from groupqueue.common.time_formats import format_duration
-from groupqueue.core.display_names import abbreviate_ungrouped, format_payload
+from groupqueue.core.display_names import abbreviate_ungrouped, format_payload, shorten_name
 from groupqueue.core.text_formatting import printable, truncate
 from groupqueue.reports.glossary import OUTCOMES, REASONS, STATUSES
 
@@ -91,7 +91,7 @@ def pairs(rows: Sequence[tuple[str, str]]) -> str:
 
 def identifier(text: str) -> str:
     """Escape and truncate an identifier."""
-    return truncate(printable(text), MAX_ID_LENGTH)
+    return shorten_name(printable(text), MAX_ID_LENGTH)
 
 
 def group_name(group: str, message_id: str = "") -> str:

@@ -9,7 +9,7 @@ from django.utils.translation import gettext as _
 
 from groupqueue.common.command_lines import format_command_line, format_short_command
 from groupqueue.common.time_formats import format_duration, format_time
-from groupqueue.core.display_names import abbreviate_group, abbreviate_ungrouped
+from groupqueue.core.display_names import abbreviate_group, abbreviate_ungrouped, shorten_name
 from groupqueue.core.inspection.snapshot import Snapshot, UnhandledTopic
 from groupqueue.core.inspection.snoozes import SnoozeSummary
 from groupqueue.core.inspection.topic_pauses import PausedTopic
@@ -123,7 +123,7 @@ def format_topic(name: str) -> str:
 
 def format_name(text: str) -> str:
     """Make a name printable and short."""
-    return truncate(printable(text), MAX_NAME_LENGTH)
+    return shorten_name(printable(text), MAX_NAME_LENGTH)
 
 
 def format_reason(text: str) -> str:
