@@ -69,6 +69,11 @@ def configure_logging(options: WorkerOptions) -> None:
     _connect(signals.message_succeeded, _log_succeeded, logging.DEBUG)
 
 
+def omit_stop_record() -> None:
+    """Don't log that this process is stopping, because the supervisor has said why."""
+    signals.worker_stopping.disconnect(dispatch_uid=_get_uid(_log_worker_stopping))
+
+
 def is_routed_by_project() -> bool:
     """Return whether the project's own log handlers receive the worker's INFO records."""
     names = [handler.name for handler in logging.getLogger("groupqueue").handlers]
@@ -77,7 +82,11 @@ def is_routed_by_project() -> bool:
 
 def _connect(signal: Signal, receiver: Any, level: int) -> None:
     if log.isEnabledFor(level):
-        signal.connect(receiver, dispatch_uid=f"groupqueue.logs.{receiver.__name__}")
+        signal.connect(receiver, dispatch_uid=_get_uid(receiver))
+
+
+def _get_uid(receiver: Any) -> str:
+    return f"groupqueue.logs.{receiver.__name__}"
 
 
 def get_log_fields(action: str, delivery: Delivery | None, **extra: object) -> dict[str, object]:

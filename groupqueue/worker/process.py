@@ -53,7 +53,7 @@ from groupqueue.worker.exit_codes import (
 from groupqueue.worker.lease_renewal import LeaseRenewer, expire_leases
 from groupqueue.worker.lease_table import LeaseTable
 from groupqueue.worker.leases import PREPARING, Source
-from groupqueue.worker.logs import OutageLoggers, configure_logging
+from groupqueue.worker.logs import OutageLoggers, configure_logging, omit_stop_record
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 from groupqueue.worker.process_limits import RecyclingLimits
 from groupqueue.worker.scoreboard import NO_FILE, Scoreboard
@@ -336,7 +336,7 @@ class WorkerProcess:
         self._renewer.start()
         self._maintenance.start()
         if self._options.reload:
-            CodeWatcher(lambda: self._report({"code_changed": True})).start()
+            CodeWatcher(lambda path: self._report({"code_changed": str(path)})).start()
 
     def _stop_periodic_threads(self) -> None:
         for thread in (self._renewer, self._maintenance, self._scheduler):
@@ -442,6 +442,8 @@ class WorkerProcess:
                 self._shutdown.force()
             elif command == "drain":
                 self._shutdown.drain("asked to")
+            elif command == "reloading":
+                omit_stop_record()
             elif command == "recycle":
                 self._shutdown.drain(RECYCLING)
             elif command == "defer":

@@ -34,6 +34,12 @@ def save(number):
     from shop.models import Order
     Order.objects.create(number=number)
 """
+SCHEDULE = """
+from groupqueue import handler
+
+@handler("blog.tick", every="1s")
+def tick(delivery): ...
+"""
 GATED_TASK = """
 @task(group="gated")
 def gated():
@@ -90,6 +96,29 @@ def test_broken_module_is_shown_once(site: Site, name: str, mistake: str, error:
     assert "importlib" not in log
     assert "decorators.py" not in log
     assert "W014" not in log
+    assert f"{name} changed" in log
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "blog/tasks.py",
+        pytest.param("blog/handlers.py", marks=extended),
+        pytest.param("blog/tasks/__init__.py", marks=extended),
+    ],
+)
+def test_first_module_of_an_app_causes_one_reload(site: Site, name: str) -> None:
+    site.create()
+    (site.project.directory / name).parent.mkdir(parents=True)
+    site.save("blog/__init__.py", "")
+    site.append("mysite/settings.py", 'INSTALLED_APPS += ["blog"]')
+    worker = start(site)
+
+    site.save(name, SCHEDULE)
+
+    log = worker.wait_for_logged("(scheduled)     succeeded")
+    assert log.count("reloading") == log.count(f"{name} changed") == 1
+    assert "a shutdown was requested" not in log
 
 
 @extended
@@ -288,6 +317,20 @@ def test_stopped_database_is_explained_briefly(postgresql: PostgreSQL, site: Sit
     assert re.search(r'OperationalError.*\n +File ".*tasks.py", line \d+, in save\n', log)
     assert not re.search(r"attempt \d.*Is the server running", log)
     assert "Traceback" not in log
+
+
+@extended
+@requires_postgresql
+def test_unmigrated_postgresql_is_explained_without_sql(postgresql: PostgreSQL, site: Site) -> None:
+    site.create()
+    site.append("mysite/settings.py", f"DATABASES['default'] = {postgresql.settings()!r}")
+
+    log = site.start("default").wait_for_logged("manage.py migrate")
+    with pytest.raises(AssertionError, match="run migrate") as doctor:
+        site.project.run("django-admin group_queues doctor")
+
+    assert "does not exist. Run `manage.py migrate`" in log
+    assert "LINE 1" not in log + str(doctor.value)
 
 
 def test_long_call_has_one_line_while_it_runs(site: Site) -> None:

@@ -53,11 +53,11 @@ def discover_quietly() -> list[BaseException]:
     return [failure.exception for failure in failures if failure.level == logging.ERROR]
 
 
-def watch(on_change: Callable[[], None]) -> None:
-    """Call `on_change` from a background thread when the project's code changes."""
+def watch(on_change: Callable[[Path], None]) -> None:
+    """Call `on_change` from a background thread with the first file that changes."""
 
-    def changed(**_: Any) -> bool:
-        on_change()
+    def changed(file_path: Path, **_: Any) -> bool:
+        on_change(file_path)
         reloader.stop()  # On Windows, this process outlives the restart.
         return True  # Stop the autoreloader from restarting the process itself.
 

@@ -7,6 +7,7 @@ The supervisor is a single loop, which wakes for OS signals, process exits and r
     stop      Exit immediately, interrupting the running calls.
     recycle   Drain without that timeout, because the process is being replaced. See `recycler`.
     defer     Keep working, because the process can't be replaced yet.
+    reloading The next "drain" is for --reload, and the supervisor has logged its cause.
     reserved  The isolation process has the worker to itself. See `isolation`.
 """
 
@@ -24,6 +25,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from groupqueue.common.os_signals import handle_signals
@@ -118,7 +120,7 @@ class Supervisor:
         self._exit_at = math.inf
         """The monotonic time by which the worker should have exited."""
         self._signals_seen = 0
-        self._has_code_changed = False
+        self._changed_file: Path | None = None
         self._started_at = 0.0
         # Signals and child exits write to this pipe, so that one select() covers every event.
         self._wakeup_read_fd, self._wakeup_write_fd = os.pipe()
@@ -152,12 +154,12 @@ class Supervisor:
                 self._wait_for_reaper()
         self._summary.seconds = time.monotonic() - self._started_at
         # A stop signal takes precedence over a reload.
-        self._summary.should_reload = self._has_code_changed and not self._signals_seen
+        self._summary.should_reload = self._changed_file is not None and not self._signals_seen
         return self._summary
 
-    def request_reload(self) -> None:
+    def request_reload(self, changed_file: Path) -> None:
         """Drain and stop so that the worker can be reloaded. Thread-safe."""
-        self._has_code_changed = True
+        self._changed_file = changed_file
         self._wake()
 
     def broadcast(self, command: str) -> None:
@@ -247,13 +249,22 @@ class Supervisor:
         """Drain on a code change or on the first OS signal. Stop immediately on a second signal."""
         # Draining has a time limit, which would end a debugging session.
         is_debugging = any(_is_debugging(child) for child in self._children)
-        should_reload = self._has_code_changed and not is_debugging
+        should_reload = self._changed_file is not None and not is_debugging
         signals_seen = self._signals_seen  # Read once, so that "stop" never precedes "drain".
         should_drain = signals_seen >= 1 or should_reload
         if should_drain and "drain" not in self._commands_sent:
+            if not signals_seen:
+                self._announce_reload()
             self.broadcast("drain")
         if signals_seen >= 2 and "stop" not in self._commands_sent:
             self.broadcast("stop")
+
+    def _announce_reload(self) -> None:
+        """Log the cause once, in place of each process's record of a shutdown."""
+        fields = {"action": "worker_stopping", "reason": "asked to"}
+        log.info("%s changed; reloading", self._changed_file, extra=fields)
+        for child in self._children:
+            self._send(child, "reloading")
 
     def _send(self, child: ChildProcess, line: str) -> None:
         """Write a line to a running process. "drain" and "stop" also set a time to kill it."""
@@ -388,7 +399,7 @@ class Supervisor:
             topic, description = report["schedule"]
             self._warnings.warn_about_schedule(topic, description)
         elif "code_changed" in report:
-            self.request_reload()
+            self.request_reload(Path(report["code_changed"]))
         elif "reconnects" in report:
             alias, fix = report["reconnects"]
             self._warnings.warn_about_reconnects(alias, fix)
