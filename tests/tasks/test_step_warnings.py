@@ -344,3 +344,40 @@ def test_cancelling_the_later_step_first(define: Define) -> None:
 
     assert not (run_queues())
     assert not (jobs.calls)
+
+
+def test_coalescing_replaces_a_failed_step(define: Define) -> None:
+    jobs = define_steps(define, {"coalesce": True, "backoff": (60, 60)}, error=ValueError())
+    first = jobs.charge.enqueue(event_id="first")
+    run_queues()
+    jobs.errors.clear()
+    jobs.charge.enqueue(event_id="second")
+    jobs.ship.enqueue()
+    run_queues(advance=True)
+
+    assert jobs.calls == ["charge", "ship"]
+    assert jobs.charge.get_result(first.id).kwargs == {"event_id": "second"}
+
+
+def test_dead_lettered_group_runs_a_step_that_comes_later(define: Define) -> None:
+    options = {"max_attempts": 1, "on_exhausted": "dead_letter_group"}
+    jobs = define_steps(define, options, error=ValueError())
+    jobs.charge.enqueue()
+    for expected in ([], ["ship"]):
+        jobs.ship.enqueue()
+        run_queues()
+        assert jobs.calls == expected
+
+
+def test_request_that_timed_out_is_repeated_with_the_same_key(define: Define) -> None:
+    jobs = define("""
+        @task(once=True, takes_context=True)
+        def charge(context):
+            calls.append(context.task_result.id)
+            if len(calls) == 1:
+                raise TimeoutError
+    """)
+    result = jobs.charge.enqueue()
+    run_queues(advance=True)
+
+    assert jobs.calls == [result.id, result.id]
