@@ -108,7 +108,7 @@ def has_given_up_place(
 @_exempts(
     "dead letter superseded after a redrive",
     "docs/operations/dead-letters.md",
-    "Redriven messages return to the front of their group, behind any running call.",
+    "Messages return to the front of their group in their original order",
 )
 def was_superseded_after_redrive(history: History, message: Publication, later_at: float) -> bool:
     """It was dead-lettered and came back, before a later message of its kind took effect."""
