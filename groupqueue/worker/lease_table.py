@@ -40,6 +40,7 @@ from groupqueue.core.calls.worker.lease_rows import (
     LeaseRow,
     decode_lease,
     decode_token,
+    decode_waited_ms,
     is_last_message,
     was_interrupted,
 )
@@ -460,11 +461,12 @@ class LeaseTable:
                 offset = self.scoreboard.allocate()
                 owned = OwnedLease(source, lease, place, expires_at, lease_size, offset, [])
                 owned.was_preferred = index < preferred
-                # In both conditions, the first clause only saves a call for an ordinary row.
+                # The tests of the length and of NO_FAILURES only save calls for an ordinary row.
                 if len(row) > FIXED_FIELDS and is_last_message(row):
                     owned.is_last_message = True
-                if row[FAILURES_INDEX] != NO_FAILURES and was_interrupted(row):
-                    owned.was_interrupted = True
+                if row[FAILURES_INDEX] != NO_FAILURES:
+                    owned.was_interrupted = was_interrupted(row)
+                    owned.waited_ms = decode_waited_ms(row)
                 self._leases[offset] = owned
                 self._claimed.append(owned)
 

@@ -115,6 +115,8 @@ class OwnedLease:
     state: State = CLAIMED
     was_interrupted: bool = False
     """Whether a shutdown or another call's timeout ended an earlier run of the first message."""
+    waited_ms: int = 0
+    """If the claim used a turn, how long the first message has waited for all of its turns."""
     is_lost: bool = False
     """Whether the lease may have ended in Redis, so that another worker may hold the group."""
     handler: Handler[Any] | None = None

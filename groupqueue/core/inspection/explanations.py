@@ -195,6 +195,11 @@ def describe_state(view: GroupView) -> str:
         return f"topic {view.paused_topic!r} has been paused"
     if view.is_quarantined and view.state == "parked":
         return "its first message is quarantined, and is waiting for an isolation process"
+    if view._awaits_turn:
+        return (
+            "its retry is due and waiting for a turn: the last attempt failed slowly, and such"
+            " retries only get a share of the workers' threads"
+        )
     halt = f"its first message failed permanently ({view.held_reason}); retry or skip it"
     if is_halted_by_later_message(view):
         halt = "a dead letter was redriven ahead of the failed message; a retry runs both in order"
@@ -245,7 +250,9 @@ def _describe_lease(view: GroupView) -> str:
 def _describe_concurrent_group(view: GroupView) -> str:
     parts = [f"{view.in_flight} of {view.width} messages in flight, {view.depth} waiting"]
     if parked := view.started - view.in_flight - view.halted:
-        parts.append(f"{parked} waiting for a retry, a handler, a paused topic or a free slot")
+        parts.append(
+            f"{parked} waiting for a retry or its turn, a handler, a paused topic or a free slot"
+        )
     if view.halted:
         action = "resume the group" if view.held_since else "retry"
         parts.append(f"{view.halted} halted: {action} or skip the halted messages")

@@ -58,7 +58,8 @@ class GroupView:
         tier: The priority tier, from 0 to 4.
         state: "due", "leased", "parked", "unhandled", "scheduled", "rate-limited", "paused" or
             "halted".
-        due_at: When the group can next be claimed, or None while it is paused or halted.
+        due_at: When the group can next be claimed, or None while it is paused or halted. For the
+            retry of a slow failure that is parked until its turn, this is when it became due.
         wait_seconds: How long the group has been due. 0 in other states.
         depth: Number of messages, excluding those counted in `started`.
         head_id: The head's message id.
@@ -124,6 +125,7 @@ class GroupView:
     interruptions: int = 0
     is_quarantined: bool = False
     _head_expires_ms: int = field(default=0, repr=False, compare=False)
+    _awaits_turn: bool = field(default=False, repr=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -449,6 +451,9 @@ def decode_group(row: list[Any], now_ms: int) -> GroupView:
         state = "unhandled"
     elif fields["free_us"] and round(due_ms * 1000) == decode_int(fields["free_us"]):
         state = "rate-limited"
+    awaits_turn = state == "parked" and "turn_ms" in fields
+    if awaits_turn:  # Its score only says when a worker checks it again.
+        since_ms = fields["turn_ms"]
     return GroupView(
         group=decode_text(group),
         tier=int(fields["tier"]),
@@ -483,6 +488,7 @@ def decode_group(row: list[Any], now_ms: int) -> GroupView:
         interruptions=fields.get("interruptions", 0),
         is_quarantined=bool(fields.get("is_quarantined")),
         _head_expires_ms=expires_ms,
+        _awaits_turn=awaits_turn,
     )
 
 

@@ -220,6 +220,7 @@ end
 --@include get_tier
 --@include keep_width_if_active
 --@lazy apply_hold
+--@lazy offer_slot_to_retries
 local function offer_slot(shard, parent)
   local prefix = shard.prefix
   local slots_key = prefix .. ":places:" .. parent
@@ -231,6 +232,7 @@ local function offer_slot(shard, parent)
     return false
   end
   if redis.call("HEXISTS", prefix .. ":paused", parent) == 1 then return false end
+  if shard.size.errors > 0 then offer_slot_to_retries(shard, parent) end
 
   -- Below, XX LT only brings an existing due time forward. The slot itself is taken when a worker claims the message.
   local subgroup = redis.call("ZRANGE", slots_key, SLOT_WAITING, SLOT_WAITING, "BYSCORE", "LIMIT", "0", "1")[1]

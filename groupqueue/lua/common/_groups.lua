@@ -156,7 +156,7 @@ end
 
 --@define clear_head_state
 -- Delete the counters and errors of heads that have left their groups. `outages` only has entries for heads
--- with failures; `unhandled` and `details` only for heads with errors. These three keys are not type-checked,
+-- with failures; `unhandled`, `details` and `slow` only for heads with errors. These four keys are not type-checked,
 -- so a wrong type is left for the audit to report.
 local function clear_head_state(shard, groups)
   if #groups == 0 then return end
@@ -167,6 +167,7 @@ local function clear_head_state(shard, groups)
   if shard.size.errors > 0 and redis.call("HDEL", shard.prefix .. ":errors", unpack(groups)) > 0 then
     redis.pcall("HDEL", shard.prefix .. ":unhandled", unpack(groups))
     redis.pcall("HDEL", shard.prefix .. ":details", unpack(groups))
+    redis.pcall("HDEL", shard.prefix .. ":slow", unpack(groups))
   end
 end
 

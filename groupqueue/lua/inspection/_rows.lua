@@ -12,6 +12,7 @@
 --   is_quarantined          1 if the head is waiting for an isolation process
 --   error                   the head's last error
 --   origin                  that error's class and where it was raised; see get_error_origin
+--   turn_ms                 only if its retry is waiting for a turn: since when; see worker/_slow_retries.lua
 --   topic                   the head's topic, if it has failed
 --   unhandled               "<ms> <topic>" if no worker had a handler; see also get_paused_topic
 --   paused                  the pause or halt record
@@ -34,6 +35,7 @@
 --@include read_blame
 --@include is_in_quarantine
 --@include read_flagged_field
+--@include read_waiting_retry
 local function read_group_field(shard, hash, group)
   return redis.call("HGET", shard.prefix .. ":" .. hash, group) or ""
 end
@@ -76,6 +78,8 @@ local function add_error_fields(shard, summary)
   details = details or summary.unhandled
   summary.topic = string.match(details, "^%d+ ([^\n]*)") or ""
   summary.origin = get_error_origin(summary.error, details)
+  local retry = summary.due ~= "inf" and read_waiting_retry(shard, summary.group, summary.tier)
+  if retry then summary.turn_ms = retry.since_ms end
 end
 
 -- Return the `unhandled` entries of the subgroups that keep their slots while they wait for a paused topic.

@@ -25,18 +25,18 @@ local KEY_TYPES = {
 -- The other keys with fixed names, which `survey` finds by scanning. A wrong type is reported, but doesn't stop the
 -- audit or a repair.
 local OTHER_KEY_TYPES = {
-  quarantine = "zset", tasks = "zset", links = "list", ["snoozed:logged"] = "string", expiries = "zset",
+  quarantine = "zset", tasks = "zset", links = "list", ["snoozed:logged"] = "string", expiries = "zset", slow = "hash",
 }
 local EXPIRING_KEYS = {
   clock = true, watched = true, deep = true, history = true, ["history:state"] = true, ["workers:lost"] = true,
-  quarantine = true, tasks = true, links = true, ["snoozed:logged"] = true, expiries = true,
+  quarantine = true, tasks = true, links = true, ["snoozed:logged"] = true, expiries = true, slow = true,
 }
 local EXPIRING_FAMILY_TYPES = {
   batch = "string", tat = "string", dedup = "string", publisher = "string", redriven = "string", turn = "string",
   blame = "string", gathering = "string", sweep = "string", receipt = "string", relay = "string", marker = "string",
-  removed = "string", resumed = "string", streak = "string",
+  removed = "string", resumed = "string", streak = "string", retried = "string",
   worker = "hash", stats = "hash", work = "hash", job = "hash", followed = "hash", schedule = "hash", task = "hash",
-  result = "list", windows = "zset",
+  result = "list", windows = "zset", retries = "zset",
 }
 local OTHER_FAMILY_TYPES = {
   q = "list", changes = "list", places = "zset", belongings = "zset", relayed = "zset",

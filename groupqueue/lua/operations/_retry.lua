@@ -10,6 +10,7 @@
 --@include apply_hold
 --@include delete_pause
 --@include offer_all_slots
+--@include forget_slow_failure
 local MIN_RETRY_SCORE = -0.999 -- The integrity check rejects lower scores; see is_valid_due_time.
 
 -- Return a score that is due, and just below the first score of a ready set. The score 0 would also overtake the other
@@ -30,6 +31,7 @@ local function retry_head(shard, group)
     clear_head_state(shard, { group })
     offer_all_slots(shard, group)
   end
+  forget_slow_failure(shard, group)
   local parent = get_parent_group(group)
   -- A subgroup requests a slot when it is next claimed.
   if parent then redis.call("ZADD", shard.prefix .. ":places:" .. parent, "XX", SLOT_NONE, group) end

@@ -120,11 +120,12 @@ local function count_lease_crashes(row)
 end
 
 -- Set the flag that makes the worker read the record, which the worker calls `was_interrupted`. LEASE_FAILURES is
--- "<failures> <time of the first> <outages> <time of the first> <flag>" without trailing zeros, so the zeros must be
--- restored first: "2 1700" becomes "2 1700 0 0 1".
+-- "<failures> <time of the first> <outages> <time of the first> <flag> <ms waited>" without trailing zeros, so the
+-- zeros must be restored first: "2 1700" becomes "2 1700 0 0 1".
 local function flag_for_review(row)
   local first_four = string.match(row[LEASE_FAILURES] .. " 0 0 0", "^%d+ %d+ %d+ %d+")
-  row[LEASE_FAILURES] = first_four .. " 1"
+  local waited = string.match(row[LEASE_FAILURES], "^%d+ %d+ %d+ %d+ %d+( %d+)$") or ""
+  row[LEASE_FAILURES] = first_four .. " 1" .. waited
 end
 
 local function review_lease(shard, row)

@@ -12,7 +12,8 @@
 --@const LEASE_GROUP 1
 --@const LEASE_TOKEN 2
 --@const LEASE_DELIVERIES 3
--- "<failures> <time of the first> <outages> <time of the first> <1 if interrupted>", without trailing zeros.
+-- "<failures> <time of the first> <outages> <time of the first> <1 if interrupted> <ms waited for turns>", without
+-- trailing zeros. The last is at least 1 if the lease has used a turn; see worker/_slow_retries.lua.
 --@const LEASE_FAILURES 4
 --@const LEASE_TIER 5
 --@const LEASE_ELEMENT 6
@@ -40,6 +41,7 @@
 --   queue_rate     the queue's default rate limit: "<interval in µs> <burst>" or ""
 --   group_rate     the default rate limit per group, in the same format
 --   is_isolated    whether to claim quarantined messages instead of due groups
+--   turns          how many retries of slow failures may be claimed, or nil for any number
 --   places         an optional table that receives, for each lease, the score that its group had
 -- Return the leases, each {group, token, deliveries, failures, tier, element, …} (see extend_batch), and the
 -- ms until the next group is due: 0 if a group is due now, WAIT_INDEFINITELY if there is none.
@@ -47,6 +49,8 @@
 --   lock_ttl_ms     visibility_ms as a string
 --   needs_checks    whether flags or rates may restrict a group; see get_lease_limit
 --   counts_in_bulk  whether store_leases counts the deliveries, instead of lease_group
+--   has_queue_rate  whether the whole queue has a rate limit
+--   retries         see open_retry_lines; nil unless a head has failed slowly
 -- The steps of a claim share these fields of `shard`:
 --   token               the last fencing token that was issued
 --   leased              how many messages have been leased
@@ -75,6 +79,8 @@
 --@lazy start_next
 --@lazy correct_clock_jump
 --@lazy read_failures
+--@lazy open_retry_lines
+--@lazy lease_retry
 
 -- Increment the delivery count of a lease's head, and fill in the row's deliveries and failures.
 local function count_delivery(shard, row)
@@ -192,9 +198,11 @@ local function claim_once(shard, request, leases, is_first_pass)
     local is_prefetching = request.free_threads and request.free_threads < request.max_groups
     if is_first_pass and is_prefetching then request.max_groups = get_fair_share(shard, request, count_due()) end
   end
+  local retries = request.retries
+  if retries and retries.budget <= 0 then return 0, false end -- The picker may lack the groups behind the retries.
   -- Counting deliveries in bulk takes two commands, so it only pays for three or more groups. It also happens after
-  -- the loop, which is too late for concurrent groups, and for batches, which only a first delivery may have.
-  request.counts_in_bulk = request.max_groups > 2 and request.batch == 1 and not request.needs_checks
+  -- the loop, which is too late for concurrent groups, for turns, and for batches, which only a first delivery may have.
+  request.counts_in_bulk = request.max_groups > 2 and request.batch == 1 and not request.needs_checks and not retries
 
   local new_rows = {}
   local may_find_more = false
@@ -202,7 +210,13 @@ local function claim_once(shard, request, leases, is_first_pass)
     local prefers_urgent = #leases < request.preferred
     local group, tier, score = pick(prefers_urgent)
     if not group then break end
-    local row, is_concurrent = lease_group(shard, request, group, tier)
+    local row, is_concurrent
+    if retries and retries.offered[group] then
+      row = lease_retry(shard, request, group, tier, lease_group)
+      score = format_score(shard.now) -- If the lease is given back, its wait mustn't count twice.
+    else
+      row, is_concurrent = lease_group(shard, request, group, tier)
+    end
     if row then
       leases[#leases + 1] = row
       new_rows[#new_rows + 1] = row
@@ -239,6 +253,7 @@ local function claim(shard, request)
 
   local leases = {}
   if has_flag(shard, "stopped") then return leases, WAIT_INDEFINITELY end
+  if shard.size.errors > 0 and not request.is_isolated then request.retries = open_retry_lines(shard, request) end
   shard.drop_budget = MAX_DROPPED
   shard.lease_budget = MAX_MESSAGES
   shard.lease_budget_bytes = MAX_BYTES
@@ -254,6 +269,7 @@ local function claim(shard, request)
     local allowed, rate_wait_ms = get_allowance(shard, queue_rate)
     if allowed == 0 then return leases, rate_wait_ms end
     shard.lease_budget = allowed
+    request.has_queue_rate = true
   end
   load_token(shard, request)
 
@@ -289,6 +305,7 @@ end
 --   get_wait_ms  returns the time until an unpicked group is due: 0 for now, WAIT_INDEFINITELY if there is none
 --   count_due    returns how many of the entries are due
 --@include format_int
+--@lazy read_candidates
 local TIER_NAMES = { [0] = "0", "1", "2", "3", "4" }
 
 local function make_picker(shard, request)
@@ -298,7 +315,11 @@ local function make_picker(shard, request)
   for tier = request.min_tier, 4 do
     local ready = "ready:" .. TIER_NAMES[tier]
     if shard.size[ready] > 0 then
-      candidates[tier] = redis.call("ZRANGE", shard.prefix .. ":" .. ready, "0", last_rank, "WITHSCORES")
+      if request.retries then
+        candidates[tier] = read_candidates(shard, request, TIER_NAMES[tier])
+      else
+        candidates[tier] = redis.call("ZRANGE", shard.prefix .. ":" .. ready, "0", last_rank, "WITHSCORES")
+      end
       offsets[tier] = 1
     end
   end

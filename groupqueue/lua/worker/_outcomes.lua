@@ -11,6 +11,7 @@
 --   dead, dead_group, halt  `reason`
 --   retry                   `delay_ms`, and `is_outage` if " outage" follows, which marks a transient error
 --   crash                   `delay_ms`
+--   retry, crash            also `is_slow` if the value ends with " slow"; see worker/_slow_retries.lua
 --   release                 `release_kind`, and the fields in angle brackets below
 -- release_kind  value                     effect
 --   delay       "<delay_ms>"              park the group
@@ -56,7 +57,8 @@ local function parse_outcome(settlement)
   end
   local delay_ms, note = string.match(settlement.value, "^(%d+) ?(.*)$")
   settlement.delay_ms = delay_ms and tonumber(delay_ms)
-  if outcome == "retry" then settlement.is_outage = note == "outage" end
+  if outcome == "retry" then settlement.is_outage = note == "outage" or note == "outage slow" end
+  if outcome ~= "release" then settlement.is_slow = note == "slow" or note == "outage slow" end
   if outcome == "release" then settlement.release_kind = parse_release(settlement, note) end
 end
 
@@ -81,6 +83,8 @@ end
 --@lazy settle_cancelled
 --@lazy record_declined
 --@lazy keep_task_record
+--@lazy record_slow_failure
+--@include forget_slow_failure
 
 -- One function for each outcome. Each returns the number of messages that it removed, and the group's next due time.
 local outcomes = {}
@@ -206,6 +210,12 @@ local function apply_failure_or_release(shard, settlement)
   -- The worker may not know that the task was cancelled. An expected error is the task's answer, like a return value.
   local is_marked = settlement.outcome ~= "decline" and is_cancelled(head)
   if is_marked or settlement.release_kind == "cancel" then return settle_cancelled(shard, settlement, head) end
+  local has_ended_attempt = settlement.outcome ~= "release" or settlement.release_kind == "snooze"
+  if settlement.is_slow then
+    record_slow_failure(shard, settlement)
+  elseif has_ended_attempt and shard.size.errors > 0 then
+    forget_slow_failure(shard, settlement.group)
+  end
   return outcomes[settlement.outcome](shard, settlement)
 end
 

@@ -16,13 +16,14 @@
 -- ARGV[10] queue_rate    string   "<interval in µs> <burst>", or "" for no limit
 -- ARGV[11] group_rate    string   same format as queue_rate
 -- ARGV[12] settlements   integer  0..400
--- ARGV[13] mode          0..2     1 adds `places` to the reply; 2 also claims only quarantined messages
+-- ARGV[13] mode          integer  1 adds `places` to the reply; 2 also claims only quarantined messages; 3 + n is like
+--                                 1, but offers only n turns to retries; see worker/_slow_retries.lua
 -- then per settlement: outcome, group, token, id, value, error, details, task_id, task_detail; see
 -- worker/_settle.lua. An ack omits value, error and details. The last two are only sent with task results.
 -- The outcome is "<outcome> <done> <batch size> <unused> <result TTL in ms> <the task's index in the lease>",
 -- where fields that don't apply are empty or, at the end, omitted. `unused` messages are refunded to the rates.
 -- With HISTORY, one more argument follows, with the entries to record; see record_settled in history/_history.lua.
--- Reply {{status, remaining, …}, {lease, …}, wait_ms, expired, dead_lettered, places, paused_topics, cancelled}
+-- Reply {{status, remaining, …}, {lease, …}, wait_ms, expired, dead_lettered, places, paused_topics, cancelled, turns}
 --   lease          {group, token, deliveries, failures, tier, element, …}
 --   wait_ms        the time until more work is due, or WAIT_INDEFINITELY. It is STILL_PROMOTING if nothing was claimed
 --                  because due scheduled messages are still being promoted, that is, moved to their groups
@@ -31,6 +32,7 @@
 --   places         optional; the score that each lease's group had when it was claimed, separated by spaces
 --   paused_topics  optional, with leases; the paused topics, each after a newline
 --   cancelled      optional {group, id, …} of cancelled tasks that a settlement or a claim has removed
+--   turns          optional, from mode 3: {how many turns were used, 1 if retries still wait or else 0}
 -- Invariants: settling requires the token and the head's id. A group is leased to one worker at a time. A
 -- fetch that leaves due groups unclaimed wakes another worker. An abandoned fetch claims nothing; see
 -- `recover`.
@@ -46,6 +48,8 @@
 --@lazy is_lower_tier_due
 --@include is_fetch_abandoned
 --@lazy read_topic_pauses
+--@lazy has_waiting_retries
+local FIRST_TURNS_MODE = 3
 local STILL_PROMOTING = -2
 local FIRST_SETTLEMENT_OFFSET = 14
 
@@ -61,8 +65,10 @@ local threshold = tonumber(ARGV[9])
 local queue_rate = ARGV[10]
 local group_rate = ARGV[11]
 local settlement_count = tonumber(ARGV[12])
-local wants_places = ARGV[13] ~= "0"
-local is_isolated = ARGV[13] == "2"
+local mode = tonumber(ARGV[13])
+local wants_places = mode ~= 0
+local is_isolated = mode == 2
+local turns = mode >= FIRST_TURNS_MODE and mode - FIRST_TURNS_MODE or nil
 
 -- Decode `count` settlements from ARGV[offset] onwards, and return them and the offset of the next argument. Set
 -- `shard.has_unused` and `shard.has_task_results` if any settlement has these parts.
@@ -115,10 +121,10 @@ end
 
 -- Build the reply, omitting the empty fields at its end. A reply ends at its first nil, so an empty field needs a
 -- placeholder if another field follows it. `claim` sets `shard.expired` and `shard.dead_lettered` when needed.
-local function build_reply(shard, results, leases, wait_ms, places)
+local function build_reply(shard, results, leases, wait_ms, places, turns_reply)
   local has_places = places and #places > 0
   local has_paused_topics = #leases > 0 and shard.flags ~= "" and read_topic_pauses(shard) ~= ""
-  if not has_places and not has_paused_topics and not shard.cancelled then
+  if not has_places and not has_paused_topics and not shard.cancelled and not turns_reply then
     if not shard.dead_lettered then return { results, leases, wait_ms, shard.expired } end
     return { results, leases, wait_ms, shard.expired or {}, shard.dead_lettered }
   end
@@ -129,9 +135,10 @@ local function build_reply(shard, results, leases, wait_ms, places)
     local topics = string.gsub(read_topic_pauses(shard), "\t[^\n]*", "")
     reply[#reply + 1] = topics
   end
-  if shard.cancelled then
+  if shard.cancelled or turns_reply then
     if not has_paused_topics then reply[#reply + 1] = "" end
-    reply[#reply + 1] = shard.cancelled
+    reply[#reply + 1] = shard.cancelled or {}
+    reply[#reply + 1] = turns_reply
   end
   return reply
 end
@@ -159,7 +166,7 @@ local is_promoting = max_groups > 0 and scheduled_ms == 0
 if is_promoting then max_groups = 0 end -- Priorities are only known once all due messages are promoted.
 
 local places = wants_places and {} -- `claim` fills this in.
-local leases, wait_ms = claim(shard, {
+local request = {
   worker = worker,
   visibility_ms = visibility_ms,
   max_groups = max_groups,
@@ -173,7 +180,9 @@ local leases, wait_ms = claim(shard, {
   group_rate = group_rate,
   places = places,
   is_isolated = is_isolated,
-})
+  turns = turns,
+}
+local leases, wait_ms = claim(shard, request)
 wait_ms = min_wait(wait_ms, scheduled_ms)
 
 if wait_ms == 0 then
@@ -184,4 +193,8 @@ elseif min_tier > 0 and is_lower_tier_due(shard, min_tier) then
   wake_worker(shard) -- Another worker must serve the lower tiers.
 end
 if is_promoting then wait_ms = STILL_PROMOTING end
-return build_reply(shard, results, leases, wait_ms, places)
+local turns_reply
+if turns and request.retries then
+  turns_reply = { turns - request.retries.turns, has_waiting_retries(shard, min_tier) and 1 or 0 }
+end
+return build_reply(shard, results, leases, wait_ms, places, turns_reply)

@@ -128,6 +128,7 @@ class Dispatcher:
         self.pool = HandlerPool(
             table, self._prefetch, on_finished=self._on_finished, on_loop_ended=on_loop_ended
         )
+        self._retry_share = self.pool.retry_share
         self.window_sweeper = WindowSweeper(options)
         self._planner = Planner(
             table,
@@ -228,6 +229,8 @@ class Dispatcher:
         if not self.stop_reason:
             self._check_limits(now)
         self._update_plan(now)
+        if self._retry_share.is_active:
+            self._schedule_turn(now)
         if now >= self._next_fetch_at():
             has_fetched = self._fetch_due()
             if has_fetched:
@@ -267,7 +270,7 @@ class Dispatcher:
         if has_handler_finished:
             self._charged_at_last_poll = charged
             self._expect_new_messages()
-        if not is_idle:
+        if not is_idle or self._retry_share.is_awaited:
             return False
         to_poll = [client for client in self.clients if not client.is_drained]
         if not to_poll:
@@ -414,14 +417,16 @@ class Dispatcher:
         `max_messages` messages in total.
         """
         with self._fetch_lock:
-            fetch = client.start_fetch(groups, free_threads, max_messages)
+            turns = self._retry_share.offer_turns(client)
+            fetch = client.start_fetch(groups, free_threads, max_messages, turns)
             self._last_fetch = fetch
             if self._is_pipelined:
                 # While Redis runs this fetch, plan the leases from the previous fetch. The reply
                 # isn't needed until the handlers have run out of queued calls.
                 self._plan()
                 self._prefetch.wait_until_at_most(0, MAX_FETCH_DELAY_SECONDS)
-            client.finish_fetch(fetch)
+            if reply := client.finish_fetch(fetch):
+                self._retry_share.record_fetch(client, turns, reply)
         self._fetched_at = time.monotonic()
         if self._on_quarantined:
             # The isolation process can only claim a suspect once a fetch has settled its lease.
@@ -432,6 +437,22 @@ class Dispatcher:
         if self._is_pipelined:
             return self.table.unplanned > 0  # The next fetch or step plans these leases.
         return self._plan()
+
+    def _schedule_turn(self, now: float) -> None:
+        """Poll a shard in which the retry of a slow failure waits, if it can have a turn."""
+        share = self._retry_share
+        if share.is_resting and self.has_free_thread:
+            for rotation in self.rotations.values():
+                rotation.schedule_polls(now)
+            may_have_other_work = any(
+                client.source.finished or client.next_due <= now
+                for client in self.clients
+                if client.is_ready(now)
+            )
+            if not may_have_other_work:
+                share.end_rests()
+        if client := share.find_next_shard(self.clients):
+            client.next_due = POLL_NOW
 
     def _groups_to_claim(self) -> int:
         """Return how many groups the next fetch may claim."""

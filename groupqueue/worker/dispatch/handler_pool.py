@@ -19,6 +19,7 @@ from groupqueue import signals
 from groupqueue.common.os_signals import restore_signal_handlers
 from groupqueue.worker.call import CallResult, HandlerCall, call_ended
 from groupqueue.worker.dispatch.prefetch import Prefetch
+from groupqueue.worker.dispatch.retry_share import RetryShare
 from groupqueue.worker.execution import executor, stray_loops
 from groupqueue.worker.execution.context_variables import fresh_context, run_in_startup_context
 from groupqueue.worker.execution.database_connections import clean_connections
@@ -69,6 +70,7 @@ class HandlerPool:
             on_result=self._finish_async,
             on_ended=on_loop_ended,
         )
+        self.retry_share = RetryShare(table)
         self._table = table
         self._prefetch = prefetch
         self._on_finished = on_finished
@@ -169,6 +171,8 @@ class HandlerPool:
         try:
             if call_ended.receivers:
                 signals.send(call_ended, None, call=call, result=result)
+            if result.settlement or call.leases[0].waited_ms:  # Not an ordinary success.
+                result = self.retry_share.record_result(call, result)
             if following := finish_call(self._table, call, result, is_stopping=self.is_stopping):
                 return following
         except BaseException as error:

@@ -146,12 +146,17 @@ class ShardClient:
         self.has_wakeup = True
 
     def start_fetch(
-        self, groups: int, free_threads: int = 0, max_messages: int | None = None
+        self,
+        groups: int,
+        free_threads: int = 0,
+        max_messages: int | None = None,
+        turns: int | None = None,
     ) -> PendingFetch:
         """Send a request that settles finished leases and claims up to `groups` new ones.
 
         `free_threads` is the number of groups that could start immediately. Redis leaves some of
-        the other due groups to idle workers. `max_messages` limits the total over all new leases.
+        the other due groups to idle workers. `max_messages` limits the total over all new leases,
+        and `turns` the retries of slow failures.
         """
         source = self.source
         preference = self._shares.preference(groups)
@@ -185,12 +190,13 @@ class ShardClient:
                 history=encode_history(self.config.history, finished, settlements),
                 with_places=True,  # Needed to give a lease back without losing its place in line.
                 is_isolated=source.is_isolated,
+                turns=turns,
             )
         )
         return PendingFetch(groups, preference, lease_size, finished, requested_at, get_reply)
 
-    def finish_fetch(self, fetch: PendingFetch) -> None:
-        """Wait for a reply, report its settlements and add its leases to the table.
+    def finish_fetch(self, fetch: PendingFetch) -> FetchResult | None:
+        """Wait for a reply, report its settlements, add its leases to the table and return it.
 
         If there is no reply, mark the shard as unavailable. Finished leases are kept and renewed
         until Redis confirms their settlement, so that an outage can't cause a redelivery.
@@ -199,7 +205,7 @@ class ShardClient:
             reply = fetch.get_reply()
         except GroupQueueError as error:
             self._process_error(fetch, error)
-            return
+            return None
         self._consecutive_errors = 0
         self._outage.record_success()
         self.is_connected = True
@@ -215,6 +221,7 @@ class ShardClient:
         )
         self._shares.charge(fetch.preference, len(reply.rows))
         self._schedule_poll(fetch, reply)
+        return reply
 
     def run(self, flow: Flow[T]) -> T:
         """Run a flow of the planner, without retrying its calls or waiting for a failover."""

@@ -134,7 +134,7 @@ class ShardRotation:
         should_switch = False
         if settling and has_capacity and now >= self._affinity_until:
             self._affinity_until = now + SHARD_AFFINITY_SECONDS
-            self._schedule_polls(now)
+            self.schedule_polls(now)
             should_switch = any(not client.source.finished for client in self._due_clients(now))
         # In both loops, the shard that has waited longest for a claim comes first.
         for client in sorted(settling, key=_REQUESTED_AT):
@@ -144,6 +144,13 @@ class ShardRotation:
             has_had_turn = not should_switch and client in settling
             if not has_had_turn:
                 yield client, True
+
+    def schedule_polls(self, now: float) -> None:
+        """Poll the watched shards that have no listener and haven't been claimed from lately."""
+        for shard in self._watched:
+            client = self.clients[shard]
+            if not client.is_listening and now - client.requested_at >= BUSY_POLL_SECONDS:
+                client.next_due = POLL_NOW
 
     def get_peer_fields(self, *, is_idle: bool) -> dict[str, str | int]:
         """Return the fields that the heartbeat on shard 0 shares with other workers.
@@ -178,13 +185,6 @@ class ShardRotation:
 
     def _due_clients(self, now: float) -> list[ShardClient]:
         return [client for client in self.active if client.next_due <= now and client.is_ready(now)]
-
-    def _schedule_polls(self, now: float) -> None:
-        """Poll the watched shards that have no listener and haven't been claimed from lately."""
-        for shard in self._watched:
-            client = self.clients[shard]
-            if not client.is_listening and now - client.requested_at >= BUSY_POLL_SECONDS:
-                client.next_due = POLL_NOW
 
     def _resize(self, shards: int) -> None:
         """Make the first `shards` shards active, creating any clients that are missing."""

@@ -59,6 +59,8 @@ log = logging.getLogger("groupqueue.worker")
 
 MAX_TRACEBACK_FRAMES = 20  # The innermost frames are kept, since they include the handler's.
 MIGRATION_BACKOFF_CAP_SECONDS = 15.0
+# Without a limit, the calls of a service that never returns could arrive faster than they end.
+MAX_EXCUSED_WAIT_SECONDS = 3600.0
 # The range of delays for a task that only other workers have. They are longer than the poll
 # interval, so that an idle worker learns when the group is due.
 NEW_TASK_SECONDS = (2.0, 4.0)
@@ -339,7 +341,10 @@ def _decide(call: HandlerCall, lease: Lease, error: BaseException, seconds: floa
     if is_migrating and is_outage:
         policy = _limit_backoff_for_migration(policy)
 
-    decision = _decide_retry(lease, error, policy, seconds, is_outage=is_outage)
+    # The time limits mustn't run out because we have postponed the attempts ourselves.
+    waited_seconds = min(call.leases[0].waited_ms / 1000, MAX_EXCUSED_WAIT_SECONDS)
+    excused_seconds = waited_seconds if lease.failures else 0.0  # Only the head has waited.
+    decision = _decide_retry(lease, error, policy, seconds - excused_seconds, is_outage=is_outage)
     label = call.handler.label
     if decision.delay_seconds is None:
         settlement = exhausted_settlement(

@@ -59,6 +59,11 @@ def was_interrupted(row: LeaseRow) -> bool:
     return failures != NO_FAILURES and bool(_decode_failures(failures).interrupted)
 
 
+def decode_waited_ms(row: LeaseRow) -> int:
+    """Return how long a raw lease's message has waited for turns, or 0 if the lease used none."""
+    return _decode_failures(row[FAILURES_INDEX]).waited_ms
+
+
 class _Failures(NamedTuple):
     """The numbers in a row's `failures` field, which omits trailing zeros."""
 
@@ -67,6 +72,7 @@ class _Failures(NamedTuple):
     outages: int = 0
     outage_since_ms: int = 0
     interrupted: int = 0
+    waited_ms: int = 0
 
 
 def _decode_failures(field: bytes) -> _Failures:

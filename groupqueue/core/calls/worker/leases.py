@@ -32,6 +32,7 @@ STILL_PROMOTING = -2
 """The wait time that a fetch returns while due messages are still being added to their groups."""
 _SINGLE_AND_MARK_LAST = 0
 _ISOLATED_MODE = 2
+_FIRST_TURNS_MODE = 3
 _FETCH_REPLY_DEFAULTS = (None, None, None, (), (), b"", b"", ())
 """A fetch omits the empty fields at the end of its reply."""
 
@@ -83,6 +84,13 @@ class FetchResult(NamedTuple):
     cancelled: Sequence[RemovedMessage] = ()
 
 
+class ResultWithTurns(FetchResult):
+    """The result of a fetch that has offered `turns` to a shard with slow failures."""
+
+    used_turns: int
+    has_waiting_retries: bool
+
+
 class Preference(NamedTuple):
     """How a fetch divides its claims between priority tiers.
 
@@ -116,6 +124,7 @@ def fetch(
     history: bytes = b"",
     with_places: bool = False,
     is_isolated: bool = False,
+    turns: int | None = None,
 ) -> ScriptCall[FetchResult]:
     """Settle finished deliveries and claim up to `max_groups` groups in one round trip.
 
@@ -129,7 +138,8 @@ def fetch(
     If `decode_leases` is false, the result contains raw rows instead of leases. `history` holds the
     history entries to record for the settlements; see `worker.message_history`. Pass `with_places`
     to be able to return the leases with `Settlement.unclaim()`. `is_isolated` implies that, and
-    claims quarantined messages instead of due groups.
+    claims quarantined messages instead of due groups. `turns` implies it too, and limits how many
+    retries of slow failures are claimed.
     """
     if not 1 <= batch <= MAX_BATCH:
         raise InvalidArgument(f"batch must be from 1 to {MAX_BATCH}, got {batch}")
@@ -149,7 +159,9 @@ def fetch(
         )
     if mark_last and batch == 1:
         batch = _SINGLE_AND_MARK_LAST
-    mode = _ISOLATED_MODE if is_isolated else int(with_places)
+    mode = int(with_places) if turns is None else _FIRST_TURNS_MODE + turns
+    if is_isolated:
+        mode = _ISOLATED_MODE
     arguments: list[Argument] = [
         worker_id,
         number,
@@ -401,6 +413,12 @@ def _decode_fetch(reply: Reply) -> FetchResult:
 
 
 def _decode_fetch_rows(reply: Reply) -> FetchResult:
+    if len(reply) > len(_FETCH_REPLY_DEFAULTS):
+        *others, (used_turns, has_waiting_retries) = reply
+        result = ResultWithTurns(*_decode_fetch_rows(others))
+        result.used_turns = used_turns
+        result.has_waiting_retries = bool(has_waiting_retries)
+        return result
     fields = (*reply, *_FETCH_REPLY_DEFAULTS[len(reply) :])
     statuses, rows, wait_ms, expired_pairs, dead_pairs, scores, topic_lines, cancelled_pairs = (
         fields

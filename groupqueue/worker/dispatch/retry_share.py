@@ -1,0 +1,144 @@
+"""Limit the threads that the retries of slow failures may use.
+
+When a service hangs, every retry holds a thread until its client times out. Such retries therefore
+wait in Redis for a *turn*, which a fetch offers if this process has room in their share; see
+lua/worker/_slow_retries.lua. The share ignores the task and the error, so it doesn't matter how
+many tasks call the service, and first attempts are never held back.
+
+- Retries may use a quarter of the threads, and at least one. They may use more while half of the
+  threads stay free.
+- After a retry has failed slowly again, its turn *rests* until no other work is due, or for a
+  limited time. This is what protects a process that has a single thread.
+- Retries that don't fail slowly enlarge the share, until it has no limit. A slow failure resets it.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from typing import NamedTuple
+
+from groupqueue.core.calls.worker.leases import MAX_LEASES_PER_CALL, FetchResult, ResultWithTurns
+from groupqueue.core.settlements import Note, read_note
+from groupqueue.worker.call import CallResult, HandlerCall
+from groupqueue.worker.dispatch.shard_client import ShardClient
+from groupqueue.worker.lease_table import LeaseTable
+from groupqueue.worker.leases import FINISHED
+
+SLOW_SECONDS = 0.1
+MIN_REST_SECONDS = 10.0
+# More than one, so that a service that answers now and then doesn't get every thread.
+SUCCESSES_PER_THREAD = 2
+UNLIMITED_TURNS = MAX_LEASES_PER_CALL
+
+
+class _EndedCall(NamedTuple):
+    had_turn: bool
+    is_slow_failure: bool
+    rest_until: float
+
+
+class RetryShare:
+    """Decides how many turns each fetch of a process offers.
+
+    Any thread may call `record_result`. The other methods belong to the dispatcher.
+    """
+
+    def __init__(self, table: LeaseTable) -> None:
+        self.is_active = False
+        """Whether a retry may be running, resting or waiting. If not, fetches skip the counting."""
+        self._table = table
+        self._ended: deque[_EndedCall] = deque()
+        """The results that the dispatcher hasn't applied yet."""
+        self._successes = 0
+        """The number of turns that have ended since the last slow failure."""
+        self._rests: list[float] = []
+        """For each resting turn, the monotonic time at which it's available again."""
+        self._waiting: dict[ShardClient, bool] = {}
+        """The shards where retries wait, in the order of their turns. The value is False if the
+        last fetch left a turn unused, for example because of a rate limit."""
+
+    def record_result(self, call: HandlerCall, result: CallResult) -> CallResult:
+        """Record how a call has ended. Return its result, which is marked if it failed slowly."""
+        had_turn = call.leases[0].waited_ms > 0
+        is_slow_failure = result.is_failure and result.seconds >= SLOW_SECONDS
+        if had_turn or is_slow_failure:
+            rest_until = time.monotonic() + max(MIN_REST_SECONDS, result.seconds)
+            self._ended.append(_EndedCall(had_turn, is_slow_failure, rest_until))
+        settlement = result.settlement
+        if not is_slow_failure or settlement is None or result.exhausted_reason is not None:
+            return result
+        note = Note.SLOW_OUTAGE if read_note(settlement) is Note.OUTAGE else Note.SLOW
+        return result._replace(settlement=settlement._replace(note=note.value))
+
+    def offer_turns(self, client: ShardClient) -> int:
+        """Return how many retries a fetch from a shard may claim."""
+        if not self.is_active and not self._ended:
+            return 1
+        turns = self._count_free_turns()
+        if turns == UNLIMITED_TURNS:
+            return turns
+        now = time.monotonic()
+        for other, needs_turn in self._waiting.items():
+            if other is client:
+                break
+            if needs_turn and other.is_ready(now):
+                return 0
+        return turns
+
+    def record_fetch(self, client: ShardClient, turns: int, reply: FetchResult) -> None:
+        """Record how many of its `turns` a fetch has used, and whether retries still wait."""
+        if not isinstance(reply, ResultWithTurns):
+            self._waiting.pop(client, None)
+            return
+        self.is_active = True
+        if reply.used_turns or not reply.has_waiting_retries:
+            self._waiting.pop(client, None)
+        if reply.has_waiting_retries:
+            self._waiting[client] = reply.used_turns == turns
+
+    def find_next_shard(self, active: list[ShardClient]) -> ShardClient | None:
+        """Return the shard to poll because its retries can have a turn now, if any."""
+        now = time.monotonic()
+        for client, needs_turn in list(self._waiting.items()):
+            if client not in active:
+                del self._waiting[client]
+            elif needs_turn and client.is_ready(now):
+                return client if self._count_free_turns() else None
+        return None
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a retry only lacks a turn."""
+        return any(self._waiting.values())
+
+    @property
+    def is_resting(self) -> bool:
+        """Whether a turn is being left to other work."""
+        return bool(self._rests)
+
+    def end_rests(self) -> None:
+        """Make the resting turns available, because no other work is due."""
+        self._rests.clear()
+
+    def _count_free_turns(self) -> int:
+        table = self._table
+        # Count first: a call's result is recorded before its lease finishes, so none is missed.
+        retrying = sum(owned.waited_ms > 0 and owned.state < FINISHED for owned in table.all())
+        load = table.load
+        self._apply_results()
+        self.is_active = bool(retrying or self._rests or self._waiting)
+        share = max(1, table.concurrency // 4) + self._successes // SUCCESSES_PER_THREAD
+        if share > table.concurrency:
+            return UNLIMITED_TURNS
+        turns = max(share - retrying, table.concurrency // 2 - load) - len(self._rests)
+        return min(max(0, turns), UNLIMITED_TURNS - 1)
+
+    def _apply_results(self) -> None:
+        while self._ended:
+            ended = self._ended.popleft()
+            self._successes = 0 if ended.is_slow_failure else self._successes + 1
+            if ended.is_slow_failure and ended.had_turn:
+                self._rests.append(ended.rest_until)
+        now = time.monotonic()
+        self._rests = [until for until in self._rests if until > now]
