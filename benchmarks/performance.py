@@ -56,6 +56,7 @@ PARTS = {
     "requests": ("workloads.requests",),
     "flood": ("workloads.flood",),
     "neighbours": ("workloads.neighbours",),
+    "outage": ("workloads.outage", "--rounds=1"),
     "pages": ("pages",),
     "startup": ("startup",),
     "scale": ("scale", "--no-drain"),

@@ -15,6 +15,7 @@ PROBLEM_IDS = frozenset(
         # Delays
         "no-worker",
         "long-wait",
+        "slow-failures",
         "group-behind",
         "group-stalled",
         "long-running",

@@ -5,12 +5,13 @@ that class. Everything else is in its headers.
 
 A shortened entry is still a complete error, so every release can read it. It has the start of its
 message, the end of its traceback, and a header with the digest of the whole traceback. If another
-entry has a traceback with that digest, nothing is lost.
+entry has a traceback with that digest, nothing is lost, so a repeated error keeps only the digest.
 """
 
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -28,6 +29,9 @@ MAX_EARLIER_CHARACTERS = 10_000
 SUMMARY_CHARACTERS = 200
 MIN_SHORTENED_CHARACTERS = 300
 """Shortening a traceback below this length would save nothing."""
+OBJECT_ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+(?=>)")
+_UNDECODABLE = "the stored error cannot be decoded"
+_REPEATED = "[Repeated]"
 _DIGEST_HEADER = "digest"
 _MESSAGE_HEADER = "message"
 _EXPECTED_HEADER = "expected"
@@ -57,13 +61,14 @@ class AlreadyDeclined(GroupQueueError):
         self.stored = stored
 
 
-def serialize_error(error: BaseException) -> StoredError:
-    """Return what a task's record keeps of an error."""
+def serialize_error(error: BaseException, traceback: str = "") -> StoredError:
+    """Return what a task's record keeps of an error. Pass its traceback if that is at hand."""
     if isinstance(error, AlreadyDeclined):
         return error.stored
     if isinstance(error, Reject) and error.__cause__ is not None:
         error = error.__cause__  # Reject only says not to retry. Its cause says what went wrong.
-    text = format_traceback(error)[-MAX_TRACEBACK_LENGTH:]
+        traceback = ""
+    text = (traceback or format_traceback(error))[-MAX_TRACEBACK_LENGTH:]
     path = get_class_path(type(error))
     return StoredError(path, _replace_surrogates(text), message=get_error_message(error))
 
@@ -103,14 +108,17 @@ def decode_error(detail: bytes, codec: Codec) -> StoredError:
             _CANCELLED_HEADER in headers,
         )
     except Exception:  # A custom codec can raise anything, for example after a change of keys.
-        text = "the stored error cannot be decoded"
-        return StoredError("groupqueue.exceptions.CorruptMessage", text, message=text)
+        return StoredError(
+            "groupqueue.exceptions.CorruptMessage", _UNDECODABLE, message=_UNDECODABLE
+        )
 
 
 def read_errors(entries: Sequence[TaskEvent], codec: Codec) -> list[tuple[TaskEvent, StoredError]]:
     """Return the failed attempts and their errors, with the repeated tracebacks restored."""
     stored = _decode_errors(entries, codec)
-    by_digest = {_get_digest(error.traceback): error for _, error in stored}
+    # The last of a repeated error may have been shortened since.
+    by_digest = {error.digest: error for _, error in stored if error.digest}
+    by_digest |= {_get_digest(error.traceback): error for _, error in stored}
     return [(entry, _restore(error, by_digest.get(error.digest))) for entry, error in stored]
 
 
@@ -142,13 +150,20 @@ def shorten_errors(entries: Sequence[TaskEvent], topic: str, codec: Codec) -> li
     replacements = []
     for index, (entry, error) in enumerate(stored[:-1]):
         length = len(error.traceback)
-        if length < MIN_SHORTENED_CHARACTERS:
+        last_index = last_indexes[error.traceback]
+        if error.digest or error.traceback == _UNDECODABLE:
             continue
-        is_repeated = last_indexes[error.traceback] > index
-        if not is_repeated and length <= characters_left:
+        if last_index > index:
+            _entry, last = stored[last_index]
+            shorter = _refer_to(error, last)
+        elif length < MIN_SHORTENED_CHARACTERS:
+            continue
+        elif length <= characters_left:
             characters_left -= length
+            continue
         else:
-            replacements.append(entry._replace(detail=_encode_summary(error, topic, codec)))
+            shorter = _summarize(error)
+        replacements.append(entry._replace(detail=encode_error(shorter, topic, codec)))
     return replacements
 
 
@@ -178,13 +193,19 @@ def _restore(error: StoredError, whole: StoredError | None) -> StoredError:
     return error._replace(traceback=whole.traceback, message=message)
 
 
-def _encode_summary(error: StoredError, topic: str, codec: Codec) -> bytes:
-    summary = error._replace(
+def _refer_to(error: StoredError, last: StoredError) -> StoredError:
+    """Return what to keep of an error that has the same traceback as a later one."""
+    is_same = OBJECT_ADDRESS.sub("", error.message) == OBJECT_ADDRESS.sub("", last.message)
+    message = "" if is_same else error.message[:SUMMARY_CHARACTERS]
+    return error._replace(traceback=_REPEATED, digest=_get_digest(error.traceback), message=message)
+
+
+def _summarize(error: StoredError) -> StoredError:
+    return error._replace(
         traceback=f"[Shortened] ...{error.traceback[-SUMMARY_CHARACTERS:]}",
         digest=_get_digest(error.traceback),
         message=error.message[:SUMMARY_CHARACTERS],
     )
-    return encode_error(summary, topic, codec)
 
 
 def _replace_surrogates(text: str) -> str:

@@ -71,8 +71,7 @@ def format_error(error: BaseException) -> str:
         related = [item for item in (cause, *get_members(current)) if item is not None]
         chain += related[: MAX_CHAINED_ERRORS - len(chain)]
     # Remove duplicates: Django's database errors repeat the driver's message.
-    lines = (f"{type(item).__name__}: {get_message(item)}" for item in chain)
-    return ", from ".join(dict.fromkeys(lines))
+    return ", from ".join(dict.fromkeys(map(_format_line, chain)))
 
 
 def format_traceback(error: BaseException, limit: int | None = None) -> str:
@@ -84,29 +83,43 @@ def format_traceback(error: BaseException, limit: int | None = None) -> str:
         return f"Traceback (most recent call last):\n{frames}{format_error(error)}\n"
 
 
-def format_stored_traceback(error: BaseException, limit: int) -> str:
+def format_stored_traceback(
+    error: BaseException, limit: int | None, is_kept: Callable[[str], bool] | None = None
+) -> str:
     """Format a traceback in which an exception's message can't be mistaken for a frame.
 
     The last frame is the error's origin, which is shown even to users who can't see messages. A
     message can contain frames too, such as those of a subprocess, so they are marked with ">".
+    For `is_kept`, see `format_with_messages`.
     """
     if isinstance(error, HandlerTimeout):  # Its note has the stack where the handler hung.
         return format_traceback(error, limit)
     try:
-        return format_with_messages(error, _quote_message, limit)
+        return format_with_messages(error, _quote_message, limit, is_kept)
     except BaseException:  # See format_traceback().
         frames = "".join(traceback.format_tb(get_traceback(error), limit))
         return f"Traceback (most recent call last):\n{frames}{_quote_frames(format_error(error))}\n"
 
 
 def format_with_messages(
-    error: BaseException, format_message: Callable[..., Iterator[str]], limit: int | None = None
+    error: BaseException,
+    format_message: Callable[..., Iterator[str]],
+    limit: int | None = None,
+    is_kept: Callable[[str], bool] | None = None,
 ) -> str:
-    """Format a traceback, using a replacement for `TracebackException.format_exception_only()`."""
+    """Format a traceback, using a replacement for `TracebackException.format_exception_only()`.
+
+    If `is_kept` is given, it selects frames by their file. The frame that raised `error` is kept
+    too.
+    """
     root = traceback.TracebackException.from_exception(error, limit=limit, compact=True)
     pending = [root]
     while pending:
         summary = pending.pop()
+        if is_kept:
+            last = summary.stack[-1] if summary is root and summary.stack else None
+            frames = [frame for frame in summary.stack if frame is last or is_kept(frame.filename)]
+            summary.stack[:] = frames
         # Override the method on each instance. A subclass wouldn't work, because Python creates
         # plain TracebackExceptions for causes and for the members of exception groups.
         summary.format_exception_only = partial(format_message, summary)  # type: ignore[assignment, method-assign]
@@ -117,6 +130,12 @@ def format_with_messages(
         if summary.exceptions:
             pending.extend(summary.exceptions)
     return "".join(root.format())
+
+
+def _format_line(error: BaseException) -> str:
+    message = get_message(error)
+    has_default_reason = isinstance(error, Retry) and message == str(Retry())
+    return type(error).__name__ if has_default_reason else f"{type(error).__name__}: {message}"
 
 
 def _quote_message(summary: traceback.TracebackException, **options: Any) -> Iterator[str]:

@@ -10,13 +10,20 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import re
 from collections.abc import Callable
 from itertools import dropwhile
 from traceback import walk_tb
 from types import FrameType
 
 from groupqueue.core.database_errors import SCHEMA_ERRORS, ErrorKind, classify
-from groupqueue.core.exception_chains import get_cause, get_context, get_members, get_traceback
+from groupqueue.core.exception_chains import (
+    get_cause,
+    get_context,
+    get_members,
+    get_message,
+    get_traceback,
+)
 from groupqueue.exceptions import HandlerTimeout
 
 # These match in any package.
@@ -34,6 +41,9 @@ _TRANSIENT_NAMES = frozenset(
 _TRANSIENT_PATHS = frozenset(
     {
         "aiohttp.client_exceptions.ClientConnectionError",
+        # The causes of a ClientPayloadError for a response that is cut off.
+        "aiohttp.http_exceptions.ContentLengthError",
+        "aiohttp.http_exceptions.TransferEncodingError",
         "asyncio.exceptions.IncompleteReadError",
         "botocore.exceptions.ConnectionError",
         "botocore.exceptions.HTTPClientError",
@@ -85,6 +95,17 @@ _EXCLUDED_PATHS = frozenset(
 _UNREACHABLE_ERRNOS = frozenset(
     {errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETRESET, errno.ENETUNREACH}
 )
+_WINDOWS_CONNECTION_ERRORS = (121, 1225, 1231, 1232)  # Timed out, refused and unreachable.
+_CONNECTION_ERRNOS = frozenset(
+    {
+        errno.ECONNABORTED,
+        errno.ECONNREFUSED,
+        errno.ECONNRESET,
+        errno.ETIMEDOUT,
+        *_WINDOWS_CONNECTION_ERRORS,
+    }
+)
+_ERROR_NUMBER = re.compile(r"\[(?:Errno|WinError) (\d+)\]")
 # Where clients keep the status of an HTTP response, on an exception or on its `response`.
 _STATUS_ATTRIBUTES = ("status_code", "status", "http_status")
 
@@ -134,7 +155,7 @@ def _is_transient(
         is_permanent = kind is ErrorKind.PERMANENT or (kind in SCHEMA_ERRORS and not is_migrating)
         return None if is_permanent else True  # `extra_classes` may list the driver's class.
     with contextlib.suppress(Exception):  # `errno` can be any object.
-        if isinstance(error, OSError) and error.errno in _UNREACHABLE_ERRNOS:
+        if isinstance(error, OSError) and _is_unreachable(error):
             return True
     for base in type(error).__mro__:
         path = _get_class_path(base)
@@ -143,6 +164,16 @@ def _is_transient(
         if path in _TRANSIENT_PATHS or base.__name__ in _TRANSIENT_NAMES:
             return not _has_retried_responses(error)
     return None
+
+
+def _is_unreachable(error: OSError) -> bool:
+    message = get_message(error)
+    if error.errno is not None or not message.startswith("Multiple exceptions: "):
+        return error.errno in _UNREACHABLE_ERRNOS
+    # For a host with several addresses, asyncio keeps only the text of each error. One transient
+    # error is enough, because the others may be for an address family that this machine lacks.
+    numbers = {int(number) for number in _ERROR_NUMBER.findall(message)}
+    return bool(numbers & (_UNREACHABLE_ERRNOS | _CONNECTION_ERRNOS))
 
 
 def _get_wrapped(error: BaseException, is_project_file: FileTest) -> BaseException | None:

@@ -99,6 +99,8 @@ def _group_row(view: GroupView, now: datetime.datetime) -> tuple[str | int, ...]
     label, _description = GROUP_STATES[get_display_state(view)]
     if view.state == "parked" and view.paused_topic:  # Only an operator can end this wait.
         since, reason = EMPTY_VALUE, f"{view.paused_topic} is paused"
+    elif view._awaits_turn:
+        since = "waiting for a turn"
     rate = f"rate {view.rate}" if view.rate else ""
     return (
         _group_name(view),

@@ -24,7 +24,6 @@ from groupqueue.core.delivery import Delivery
 from groupqueue.core.exception_chains import get_cause, get_message, walk
 from groupqueue.core.text_formatting import format_error, printable, truncate
 from groupqueue.core.tracebacks import trim_import_traceback, trim_traceback
-from groupqueue.core.transient_errors import is_outage
 from groupqueue.exceptions import HandlerTimeout, Reject, Retry, TaskCancelled, UnknownTask
 from groupqueue.handlers import Handler
 from groupqueue.worker import console, log_escaping, log_thread
@@ -38,7 +37,6 @@ from groupqueue.worker.call import (
 )
 from groupqueue.worker.execution.project_frames import (
     find_project_frame,
-    get_file_test,
     has_project_frame,
 )
 from groupqueue.worker.logs import describe_halt
@@ -118,7 +116,7 @@ class AttemptLines:
         outcome, seconds, error = result.outcome, result.seconds, result.error
         match outcome:
             case AttemptOutcome.FAILED:
-                failure = _describe_error(error, call.handler, blamed[0].name)
+                failure = _describe_error(result, call.handler, blamed[0].name)
                 self._print_attempt(blamed, outcome, seconds, _describe_retry(result), failure)
             case AttemptOutcome.TIMED_OUT:  # Its log record has the error.
                 suspects = blamed if result.attempt else unfinished
@@ -129,11 +127,10 @@ class AttemptLines:
             case AttemptOutcome.DECLINED:
                 self._print_attempt(blamed, outcome, seconds, type(error).__name__)
             case AttemptOutcome.CANCELLED:
-                error = None if isinstance(error, TaskCancelled) else error
-                failure = _describe_error(error, call.handler, blamed[0].name)
+                failure = _describe_error(result, call.handler, blamed[0].name)
                 self._print_attempt(blamed, outcome, seconds, failure=failure)
             case AttemptOutcome.SPLIT:
-                failure = _describe_error(error, call.handler, blamed[0].name)
+                failure = _describe_error(result, call.handler, blamed[0].name)
                 detail = "retrying in smaller batches"
                 self._print_attempt(unfinished, "failed", seconds, detail, failure)
             case AttemptOutcome.PASSED_ON:
@@ -146,7 +143,7 @@ class AttemptLines:
         if key in self._waiting:
             return
         self._waiting.add(key)
-        failure = _describe_error(result.error, call.handler, delivery.name)
+        failure = _describe_error(result, call.handler, delivery.name)
         if failure is None:
             return
         awaited = "until the code fits them" if self._reloads else "for a worker that can run them"
@@ -256,11 +253,11 @@ def _format_delay(seconds: float) -> str:
     return "now" if seconds < 0.1 else f"in {format_duration(seconds)}"
 
 
-def _describe_error(
-    error: BaseException | None, handler: Handler[Any], name: str
-) -> _Failure | None:
+def _describe_error(result: CallResult, handler: Handler[Any], name: str) -> _Failure | None:
     """Return an error's traceback, or something shorter if the cause isn't in those frames."""
-    if error is None:
+    error = result.error
+    has_stopped = result.outcome is AttemptOutcome.CANCELLED and isinstance(error, TaskCancelled)
+    if error is None or has_stopped:
         return None
     if isinstance(error, UnknownTask) and not has_project_frame(error, handler):
         # The task hasn't run. Only a module that fails on import has frames worth showing.
@@ -278,7 +275,7 @@ def _describe_error(
     frame = printable(find_project_frame(error, handler).strip())
     if frame and any(classify(related) is ErrorKind.MISSING_SCHEMA for related in walk(error)):
         return _Failure(summary, notes=(frame, _describe_migrating()))
-    if frame and is_outage(error, is_project_file=get_file_test(handler)):
+    if frame and result.is_transient:
         return _Failure(summary, notes=(frame,))
     return _Failure(traceback=traceback)
 

@@ -53,6 +53,13 @@ class AttemptCount(NamedTuple):
     """The number of the last attempt, or None if no such limit applies to the error."""
 
 
+class FormattedError(NamedTuple):
+    """An error's traceback. Holding the error itself would keep the handler's variables alive."""
+
+    error_id: int
+    traceback: str
+
+
 class CallResult(NamedTuple):
     """How a call ended, including its commit and its middleware."""
 
@@ -66,6 +73,8 @@ class CallResult(NamedTuple):
     error: BaseException | None = None
     attempt: AttemptCount | None = None
     """Set if the retry policy was applied to the first unfinished message."""
+    is_transient: bool = False
+    """Whether that policy recognises the error as transient, even if it counts the attempt."""
 
     @property
     def is_failure(self) -> bool:
@@ -96,6 +105,8 @@ class HandlerCall:
     """How long the process was unable to run during the call."""
     check: Callable[[], Any]
     """Raises if a transaction is open or broken. It is async if the handler is."""
+    formatted_error: FormattedError | None = None
+    """Saves formatting a failure's traceback again for the task's record."""
     _has_expired = False
     """Whether `check_leases` has found an expired lease."""
     _valid_until = 0.0

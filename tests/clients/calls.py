@@ -43,7 +43,8 @@ def call_aiohttp(port: int, seconds: float) -> None:
     async def request() -> None:
         timeout = aiohttp.ClientTimeout(total=seconds)
         async with aiohttp.ClientSession(timeout=timeout, raise_for_status=True) as session:
-            await session.get(get_url(port))
+            response = await session.get(get_url(port))
+            await response.read()
 
     asyncio.run(request())
 

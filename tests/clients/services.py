@@ -16,8 +16,13 @@ ERROR_RESPONSE = (
     b"HTTP/1.1 500 Internal Server Error\r\nContent-Type: application/json\r\n"
     b'Content-Length: 32\r\nConnection: close\r\n\r\n{"error": {"message": "broken"}}'
 )
+RESPONSES = {
+    "error response": ERROR_RESPONSE,
+    "cut body": b"HTTP/1.1 200 OK\r\nContent-Length: 32\r\n\r\n{",
+    "cut chunk": b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n20\r\n{",
+}
 
-Fault = Literal["refusal", "timeout", "close", "reset", "error response"]
+Fault = Literal["refusal", "timeout", "close", "reset", "error response", "cut body", "cut chunk"]
 
 
 @contextlib.contextmanager
@@ -57,6 +62,6 @@ def _fail(connection: socket.socket, fault: Fault) -> None:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         connection.close()
         return
-    if fault == "error response":
-        connection.sendall(ERROR_RESPONSE)
+    if fault in RESPONSES:
+        connection.sendall(RESPONSES[fault])
     connection.shutdown(socket.SHUT_WR)

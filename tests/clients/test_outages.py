@@ -83,3 +83,11 @@ def test_error_while_the_project_handles_an_outage_uses_an_attempt(name):
     with serve("refusal") as port, serve("error response") as fallback_port:
         request_with_fallback.enqueue(name, port, fallback_port)
         assert_outcome("dead")
+
+
+@pytest.mark.parametrize("fault", ["cut body", "cut chunk"])
+@pytest.mark.parametrize("name", ["call_aiohttp", "call_httpx", "call_requests"])
+def test_response_that_is_cut_off_is_retried(name, fault):
+    with serve(fault) as port:
+        request.enqueue(name, port, DEADLINE_SECONDS)
+        assert_outcome("retry")

@@ -12,10 +12,12 @@ import urllib.error
 
 import django.db
 import psycopg
+import pytest
 import redis
 
 from groupqueue.core.transient_errors import is_outage
 from groupqueue.exceptions import ServerUnavailable
+from support.servers import free_port
 from tests.table_rows import row
 
 
@@ -49,6 +51,7 @@ def test_network_errors_are_transient() -> None:
         ServerUnavailable(),
         fake_error("requests.exceptions.ConnectionError", requests_error),
         fake_error("httpx.ConnectError", type(fake_error("httpx.NetworkError"))),
+        fake_error("aiohttp.http_exceptions.ContentLengthError"),
         fake_error("httpx2.RemoteProtocolError"),
         fake_error("pymongo.errors.ConnectionFailure"),
         fake_error("urllib3.exceptions.MaxRetryError"),
@@ -70,6 +73,7 @@ def test_application_errors_are_not_transient() -> None:
         ValueError(),
         FileNotFoundError(),
         PermissionError(),
+        OSError("Multiple exceptions: [Errno 13] denied, [Errno 24] too many files"),
         http_error,
         retried_responses,
         fake_error("pika.exceptions.ProbableAuthenticationError", pika_error),
@@ -82,6 +86,18 @@ def test_application_errors_are_not_transient() -> None:
     ):
         with row(error):
             assert not is_outage(error)
+
+
+def test_refusal_by_each_address_of_a_host_is_transient(monkeypatch: pytest.MonkeyPatch) -> None:
+    addresses = [
+        (socket.AF_INET, socket.SOCK_STREAM, 0, "", ("127.0.0.1", free_port())) for _ in range(2)
+    ]
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_: addresses)
+
+    with pytest.raises(OSError, match=r"Multiple exceptions|refused") as raised:
+        asyncio.run(asyncio.open_connection("payments.test", 443))
+
+    assert is_outage(raised.value)
 
 
 def test_error_with_transient_cause_is_transient() -> None:

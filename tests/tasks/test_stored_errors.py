@@ -5,16 +5,20 @@ from __future__ import annotations
 import json
 import logging
 import pickle
+import traceback
 from typing import Any
+from unittest import mock
 
 import pytest
 import redis
+import requests
 from django.utils.translation import gettext_lazy
 
 from groupqueue import Reject, get_queue
 from groupqueue.reports.message_details import find_message
 from groupqueue.tasks.compat import TaskError
 from groupqueue.testing import run_until_empty
+from tests.clients.services import serve
 from tests.tasks.conftest import Define
 
 pytestmark = pytest.mark.usefixtures("default_client")
@@ -48,6 +52,7 @@ def get_whole(errors: Any) -> str:
         ("abab", "--ab", "abab"),
         ("abcd", "a--d", "a--d"),
         ("abcb", "a--b", "ab-b"),
+        ("abbc", "a--c", "a--c"),
     ],
 )
 def test_tracebacks_are_stored_once_and_bounded(
@@ -65,12 +70,43 @@ def test_tracebacks_are_stored_once_and_bounded(
     details = [entry.split(b" ", 3)[3] for entry in default_client.lrange(key, 3, -1)[::2]]
     errors = [TaskError(**json.loads(detail)[1]) for detail in details]
     assert get_whole(errors) == stored
-    assert "".join(error.traceback[-2] for error in errors) == letters
+    assert "".join(error.traceback[-2] for error in result.errors) == letters
     assert {error.exception_class for error in errors} == {ValueError}
 
 
 def test_repeated_traceback_outlives_the_oldest_entries(define: Define) -> None:
     assert get_whole(fail_with(define, "a" * 53).errors) == "a" * 50
+
+
+@pytest.mark.parametrize("fault", ["timeout", "refusal"])
+def test_outage_behind_a_client_takes_little_memory(
+    define: Define, default_client: redis.Redis, fault: Any
+) -> None:
+    source = """
+        @task(group="order", max_attempts=25, on_exhausted="halt")
+        def job(url): session.post(url, timeout=0.001)
+    """
+    with serve(fault) as port, requests.Session() as session:
+        session.trust_env = False
+        result = define(source, session=session).job.enqueue(f"http://127.0.0.1:{port}")
+        run_until_empty(raise_errors=False, advance_parked=True)
+
+    result.refresh()
+    assert len(result.errors) == 25
+    assert all("HTTPConnectionPool" in error.message for error in result.errors)
+    assert all("requests.exceptions" in error.traceback for error in result.errors)
+    entries = default_client.lrange(f"{get_queue().prefix}:result:{result.id}", 0, -1)
+    assert sum(map(len, entries)) < 10_000
+
+
+def test_traceback_is_formatted_once(define: Define, caplog: pytest.LogCaptureFixture) -> None:
+    for name in (None, "django.tasks", "django_tasks"):
+        caplog.set_level(logging.CRITICAL, name)
+    cls = traceback.TracebackException
+    with mock.patch.object(cls, "format", autospec=True, side_effect=cls.format) as formatted:
+        fail_with(define, "ab")
+
+    assert formatted.call_count == 2
 
 
 class Unprintable(Exception):

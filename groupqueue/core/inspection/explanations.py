@@ -195,23 +195,24 @@ def describe_state(view: GroupView) -> str:
         return f"topic {view.paused_topic!r} has been paused"
     if view.is_quarantined and view.state == "parked":
         return "its first message is quarantined, and is waiting for an isolation process"
-    if view._awaits_turn:
-        return (
-            "its retry is due and waiting for a turn: the last attempt failed slowly, and such"
-            " retries only get a share of the workers' threads"
-        )
     halt = f"its first message failed permanently ({view.held_reason}); retry or skip it"
     if is_halted_by_later_message(view):
         halt = "a dead letter was redriven ahead of the failed message; a retry runs both in order"
     failures = "1 failure" if view.failures == 1 else f"{view.failures} failures"
+    wait = "postponed, for example to collect a batch or because the handler raised Snooze"
+    if view._awaits_turn:
+        wait = (
+            "its retry is due and waiting for a turn: the last attempt failed slowly, and such"
+            " retries only get a share of the workers' threads"
+        )
+    elif view.failures:
+        wait = f"waiting for the next attempt after {failures}"
     return {
         "leased": _describe_lease(view)
         + ("; the group will be paused when this delivery ends" if view.held_since else ""),
         "halted": halt,
         "paused": "paused by an operator" + (f": {view.held_reason}" if view.held_reason else ""),
-        "parked": f"waiting for the next attempt after {failures}"
-        if view.failures
-        else "postponed, for example to collect a batch or because the handler raised Snooze",
+        "parked": wait,
         "unhandled": (
             "the workers that have claimed the group so far have no handler for topic"
             f" {view.unhandled_topic!r}"

@@ -38,6 +38,7 @@ end
 --@include has_flag
 --@include try_read
 --@include each_pair
+--@include count_waiting_retries
 local MAX_CONCURRENT_GROUPS = "500"
 local MAX_EXAMINED_SUBGROUPS = 2000
 local STATES_WITHOUT_SLOT = { SLOT_NONE, SLOT_WAITING }
@@ -62,8 +63,11 @@ end
 
 local function count_runnable(shard, due_count)
   local prefix = shard.prefix
-  if not has_flag(shard, "wide") then return due_count end
   local count = due_count
+  -- A retry that waits for a turn is parked, but another worker would start it.
+  local slow_heads = shard.size.errors > 0 and try_read("HLEN", prefix .. ":slow") or 0
+  if slow_heads > 0 then count = count + math.min(slow_heads, count_waiting_retries(shard, 0)) end
+  if not has_flag(shard, "wide") then return count end
   local budget = { subgroups = MAX_EXAMINED_SUBGROUPS }
   local _, widths = unpack(redis.call("HSCAN", prefix .. ":wide", "0", "COUNT", MAX_CONCURRENT_GROUPS))
   for group in each_pair(widths) do

@@ -35,6 +35,7 @@
 --@include count_group_arrivals
 --@include count_tier_arrivals
 --@include read_inherited_streak
+--@include read_waiting_retry
 local MAX_GROUPS = 100
 local MAX_ROWS_IN_FIRST_PART = 10
 local FIRST_ERRORS_PAGE_SIZE = "300"
@@ -134,6 +135,19 @@ local function report_longest_waiting(tier)
       report_tier(tier, group)
       break
     end
+  end
+end
+
+-- Report one of the retries that wait for a turn, if there are any; see worker/_slow_retries.lua.
+local function report_waiting_retry()
+  if (try_read("HLEN", prefix .. ":slow") or 0) == 0 then return end
+  local groups = {}
+  for tier = 0, 4 do groups[#groups + 1] = read_range("retries:" .. tier, "0", "0")[1] end
+  -- Those entries may be stale, and the retries that lack a slot are in other lines.
+  local _, records = unpack(redis.call("HSCAN", prefix .. ":slow", "0", "COUNT", MAX_GROUPS))
+  for group in each_pair(records) do groups[#groups + 1] = group end
+  for _, group in ipairs(groups) do
+    if read_waiting_retry(shard, group, get_tier(shard, group)) then return report(group) end
   end
 end
 
@@ -248,6 +262,7 @@ elseif part == "groups" then
   for index = FIRST_GROUP_OFFSET, #ARGV do report(ARGV[index]) end
 else
   for tier = 0, 4 do report_longest_waiting(tier) end
+  if shard.size.errors > 0 then report_waiting_retry() end
   errors_cursor = examine_timed_out_groups(FIRST_ERRORS_PAGE_SIZE)
   for _, id_and_group in ipairs(read_range("quarantine", 0, MAX_GROUPS - 1)) do
     report_if_old(string.sub(id_and_group, ID_LENGTH + 1))

@@ -21,8 +21,9 @@
 --@include pack_kept
 --@include pack_related
 --@include read_failures
+--@include read_waiting_retry
 local GROUP_STATE_HASHES = { "attempts", "failures", "outages", "errors", "unhandled", "details", "paused", "rates",
-  "doomed", "wide" }
+  "doomed", "wide", "slow" }
 -- While one of these hashes has entries, the queue flag of the same name must be set.
 local FLAGGED_HASHES = { rates = true, doomed = true, wide = true }
 local MEMBER_COST_BYTES = 1000 -- Bounds the work per batch even if the members refer to data that no longer exists.
@@ -51,6 +52,9 @@ local function get_due_after_move(shard, name, tier)
   local now = format_score(shard.now)
   -- A batching window doesn't migrate. The next claim in the target shard opens the rest of the window again.
   if get_gathering(shard, name) then return now end
+  -- Neither does the line in which a retry waits for a turn. The next claim adds it to the target's line.
+  local retry = shard.size.errors > 0 and read_waiting_retry(shard, name, tier)
+  if retry then return format_int(retry.since_ms) end
   local due = redis.call("ZSCORE", shard.prefix .. ":ready:" .. tier, name)
   -- `unpack` gives a paused group its infinite score again.
   if not due or due == "inf" then return now end
@@ -79,10 +83,11 @@ local function pack_list(shard, batch, name)
   -- count, so this must precede pack_group_state, which removes that count.
   local snoozed_ms, snooze_member = take_snooze(shard, name, head)
   if snoozed_ms then batch.add("snooze", snooze_member, snoozed_ms) end
+  local due = get_due_after_move(shard, name, tier)
   pack_group_state(shard, batch, name)
   -- A concurrent group has a tier even if all of its messages are in subgroups.
   if depth > 0 or redis.call("HEXISTS", prefix .. ":prio", name) == 1 then
-    batch.add("group", name, tier, get_due_after_move(shard, name, tier), format_score(shard.now))
+    batch.add("group", name, tier, due, format_score(shard.now))
   end
 
   -- The head is packed even if the batch is full, so that it moves together with its state.

@@ -89,6 +89,7 @@ end
 -- Store a group's entry in one of the shard's hashes, such as `attempts`.
 function unpackers.field(shard, group, hash, value)
   redis.call("HSET", shard.prefix .. ":" .. hash, group, value)
+  if hash == "slow" then redis.call("EXPIRE", shard.prefix .. ":slow", SLOW_TTL_SECONDS) end
 end
 
 -- `snoozed` is only informational, so a wrong type must not fail the batch.

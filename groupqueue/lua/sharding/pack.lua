@@ -41,7 +41,7 @@ local offset = tonumber(ARGV[2])
 local should_pause_leased = ARGV[3] == "1"
 local has_replicas = ARGV[4] == "1"
 local shard = open_shard(KEYS[1], { "prio", "holders", "paused", "fence", "dead", "scheduled", "scheduled:data",
-  "leaving", "moving", "move", "parcel", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
+  "leaving", "moving", "move", "parcel", "slow", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 if shard.move.is_listing then return { NOT_LISTED, 0, "0", "0", {} } end
 local prefix = shard.prefix
 local leaving_key = prefix .. ":leaving" -- Group → target shard, until the group is handed over.

@@ -25,7 +25,7 @@ local number = tonumber(ARGV[2])
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "outages", "errors", "unhandled",
   "details", "paused", "rates", "doomed", "wide", "meta", "fence", "dead", "scheduled", "scheduled:data",
   "scheduled:held", "scheduled:dedup", "moving", "move", "ready:0", "ready:1", "ready:2", "ready:3",
-  "ready:4" })
+  "ready:4", "slow" })
 local prefix = shard.prefix
 
 -- Raise an error if a row would add to a key of the wrong type. open_shard has checked the keys with fixed names.

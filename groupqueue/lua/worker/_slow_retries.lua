@@ -117,15 +117,16 @@ local function open_retry_lines(shard, request)
   return { turns = turns, is_unlimited = turns >= UNLIMITED_TURNS, budget = MAX_MOVED, offered = {} }
 end
 
---@define has_waiting_retries
--- Return whether the line of `min_tier`, or of a higher tier, has entries.
+--@define count_waiting_retries
+-- Count the entries in the lines of `min_tier` and above. Some may be stale.
 --@include try_read
-local function has_waiting_retries(shard, min_tier)
+local function count_waiting_retries(shard, min_tier)
+  local count = 0
   for tier = min_tier, 4 do
     local has_groups = shard.size["ready:" .. tier] > 0
-    if has_groups and (try_read("ZCARD", shard.prefix .. ":retries:" .. tier) or 0) > 0 then return true end
+    if has_groups then count = count + (try_read("ZCARD", shard.prefix .. ":retries:" .. tier) or 0) end
   end
-  return false
+  return count
 end
 
 --@define park_slow_retries

@@ -32,7 +32,7 @@
 --   places         optional; the score that each lease's group had when it was claimed, separated by spaces
 --   paused_topics  optional, with leases; the paused topics, each after a newline
 --   cancelled      optional {group, id, …} of cancelled tasks that a settlement or a claim has removed
---   turns          optional, from mode 3: {how many turns were used, 1 if retries still wait or else 0}
+--   turns          optional, from mode 3: {how many turns were used, how many retries still wait}
 -- Invariants: settling requires the token and the head's id. A group is leased to one worker at a time. A
 -- fetch that leaves due groups unclaimed wakes another worker. An abandoned fetch claims nothing; see
 -- `recover`.
@@ -48,7 +48,7 @@
 --@lazy is_lower_tier_due
 --@include is_fetch_abandoned
 --@lazy read_topic_pauses
---@lazy has_waiting_retries
+--@lazy count_waiting_retries
 local FIRST_TURNS_MODE = 3
 local STILL_PROMOTING = -2
 local FIRST_SETTLEMENT_OFFSET = 14
@@ -195,6 +195,6 @@ end
 if is_promoting then wait_ms = STILL_PROMOTING end
 local turns_reply
 if turns and request.retries then
-  turns_reply = { turns - request.retries.turns, has_waiting_retries(shard, min_tier) and 1 or 0 }
+  turns_reply = { turns - request.retries.turns, count_waiting_retries(shard, min_tier) }
 end
 return build_reply(shard, results, leases, wait_ms, places, turns_reply)

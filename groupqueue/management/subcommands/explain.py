@@ -283,6 +283,9 @@ def _advise_on_wait(queue: str, explanation: Explanation) -> Iterator[str]:
         yield from _suggest(text, queue, "reschedule --delay=0", view.head_id)
     elif view.state == "rate-limited":
         yield f"The group continues at {due}. The rate subcommand changes its limit."
+    elif view._awaits_turn:
+        text = f"It has been due since {due}, and waiting uses no attempt. To retry now:"
+        yield from _suggest(text, queue, "retry", view.group)
     elif view.state == "parked" and not view.is_quarantined and not view.width:
         text = f"The next attempt is at {due}. To retry now:"
         yield from _suggest(text, queue, "retry", view.group)

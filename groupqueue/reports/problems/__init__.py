@@ -31,6 +31,7 @@ from groupqueue.reports.problems.rules.outbox import (
 )
 from groupqueue.reports.problems.rules.schedules import check_schedules
 from groupqueue.reports.problems.rules.server import check_resharding, check_server
+from groupqueue.reports.problems.rules.slow_failures import check_slow_failures
 from groupqueue.reports.problems.rules.workers import check_imports, check_workers
 
 if TYPE_CHECKING:
@@ -64,6 +65,7 @@ def find_problems(
         problems += check_failures(evidence)
         problems += check_schedules(evidence)
         problems += check_delays(evidence)
+        problems += check_slow_failures(evidence)
         problems += check_workers(evidence)
     if outbox:
         problems += _check_database_rows(view, snapshot, outbox, missing)

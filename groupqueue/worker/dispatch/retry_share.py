@@ -19,13 +19,13 @@ from collections import deque
 from typing import NamedTuple
 
 from groupqueue.core.calls.worker.leases import MAX_LEASES_PER_CALL, FetchResult, ResultWithTurns
+from groupqueue.core.retries import SLOW_FAILURE_SECONDS
 from groupqueue.core.settlements import Note, read_note
 from groupqueue.worker.call import CallResult, HandlerCall
 from groupqueue.worker.dispatch.shard_client import ShardClient
 from groupqueue.worker.lease_table import LeaseTable
 from groupqueue.worker.leases import FINISHED
 
-SLOW_SECONDS = 0.1
 MIN_REST_SECONDS = 10.0
 # More than one, so that a service that answers now and then doesn't get every thread.
 SUCCESSES_PER_THREAD = 2
@@ -61,7 +61,7 @@ class RetryShare:
     def record_result(self, call: HandlerCall, result: CallResult) -> CallResult:
         """Record how a call has ended. Return its result, which is marked if it failed slowly."""
         had_turn = call.leases[0].waited_ms > 0
-        is_slow_failure = result.is_failure and result.seconds >= SLOW_SECONDS
+        is_slow_failure = result.is_failure and result.seconds >= SLOW_FAILURE_SECONDS
         if had_turn or is_slow_failure:
             rest_until = time.monotonic() + max(MIN_REST_SECONDS, result.seconds)
             self._ended.append(_EndedCall(had_turn, is_slow_failure, rest_until))

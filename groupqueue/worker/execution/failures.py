@@ -27,6 +27,7 @@ from django.db import IntegrityError
 from django.dispatch import Signal, receiver
 
 from groupqueue import periodic, signals
+from groupqueue.core import transient_errors
 from groupqueue.core.delivery import Delivery
 from groupqueue.core.display_names import split_label
 from groupqueue.core.exception_chains import get_exc_info
@@ -34,7 +35,7 @@ from groupqueue.core.generated_groups import is_generated
 from groupqueue.core.messages import Lease
 from groupqueue.core.retries import UNLIMITED_ATTEMPTS, RetryPolicy
 from groupqueue.core.settlements import Note, Settlement, read_note
-from groupqueue.core.task_errors import AlreadyDeclined
+from groupqueue.core.task_errors import OBJECT_ADDRESS, AlreadyDeclined
 from groupqueue.core.text_formatting import format_error, format_stored_traceback
 from groupqueue.database import failover, pending_migrations
 from groupqueue.exceptions import (
@@ -47,7 +48,13 @@ from groupqueue.exceptions import (
     UnknownTask,
 )
 from groupqueue.worker import blame, known_tasks
-from groupqueue.worker.call import AttemptCount, AttemptOutcome, CallResult, HandlerCall
+from groupqueue.worker.call import (
+    AttemptCount,
+    AttemptOutcome,
+    CallResult,
+    FormattedError,
+    HandlerCall,
+)
 from groupqueue.worker.execution.project_frames import (
     find_project_frame,
     get_file_test,
@@ -337,7 +344,10 @@ def _decide(call: HandlerCall, lease: Lease, error: BaseException, seconds: floa
     text = format_error(error)
     is_migrating = pending_migrations.may_fix(error, call.started_at)
     is_project_file = get_file_test(call.handler)
-    is_outage = policy.is_outage(error, is_migrating=is_migrating, is_project_file=is_project_file)
+    is_transient = transient_errors.is_outage(
+        error, policy.outage_errors, is_migrating=is_migrating, is_project_file=is_project_file
+    )
+    is_outage = is_transient and policy.outage_seconds is not None
     if is_migrating and is_outage:
         policy = _limit_backoff_for_migration(policy)
 
@@ -355,9 +365,22 @@ def _decide(call: HandlerCall, lease: Lease, error: BaseException, seconds: floa
         settlement = Settlement.retry(
             lease, decision.delay_seconds, text, is_outage=counts_as_outage
         )
-    traceback = format_stored_traceback(error, -MAX_TRACEBACK_FRAMES)
+    traceback = _format_traceback(call, error, is_transient=is_transient)
+    call.formatted_error = FormattedError(id(error), traceback)
     settlement = settlement.with_details(label, traceback, find_project_frame(error, call.handler))
-    return CallResult((), seconds, AttemptOutcome.FAILED, settlement, error, decision.attempt)
+    return CallResult(
+        (), seconds, AttemptOutcome.FAILED, settlement, error, decision.attempt, is_transient
+    )
+
+
+def _format_traceback(call: HandlerCall, error: BaseException, *, is_transient: bool) -> str:
+    if not is_transient:
+        has_record = call.handler.get_result is not None  # A task's record has room for more.
+        return format_stored_traceback(error, None if has_record else -MAX_TRACEBACK_FRAMES)
+    # Thousands of messages can fail this way at once, and a client's frames say nothing about its
+    # service. Without addresses, the attempts have the same text, which a record stores only once.
+    traceback = format_stored_traceback(error, None, get_file_test(call.handler))
+    return OBJECT_ADDRESS.sub("", traceback)
 
 
 def _limit_backoff_for_migration(policy: RetryPolicy) -> RetryPolicy:

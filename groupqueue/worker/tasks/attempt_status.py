@@ -180,7 +180,8 @@ class Attempt:
         `state` is READY if the task will be retried, otherwise FAILED. For `unrecorded`, see
         `_record`.
         """
-        stored = serialize_error(error)._replace(is_cancelled=self.is_cancelled)
+        traceback = self._find_traceback(error)
+        stored = serialize_error(error, traceback)._replace(is_cancelled=self.is_cancelled)
         detail = encode_error(stored, self._delivery.topic, self._config.codec)
         return self._record_error(state, detail, unrecorded)
 
@@ -211,6 +212,12 @@ class Attempt:
         finally:
             # Raising has added this frame. Assigning `__traceback__` fails on a frozen dataclass.
             BaseException.with_traceback(error, original_traceback)
+
+    def _find_traceback(self, error: BaseException) -> str:
+        """Return an error's traceback if the retry policy has just formatted it, or else ""."""
+        call = self._delivery.get_call() if self._delivery.get_call else None
+        formatted = call.formatted_error if call else None
+        return formatted.traceback if formatted and formatted.error_id == id(error) else ""
 
     def _record_error(self, state: TaskState, detail: bytes, unrecorded: Unrecorded) -> bool:
         """Write an encoded error at once. Return False if another worker has taken over."""

@@ -414,10 +414,10 @@ def _decode_fetch(reply: Reply) -> FetchResult:
 
 def _decode_fetch_rows(reply: Reply) -> FetchResult:
     if len(reply) > len(_FETCH_REPLY_DEFAULTS):
-        *others, (used_turns, has_waiting_retries) = reply
+        *others, (used_turns, waiting_retries) = reply
         result = ResultWithTurns(*_decode_fetch_rows(others))
         result.used_turns = used_turns
-        result.has_waiting_retries = bool(has_waiting_retries)
+        result.has_waiting_retries = waiting_retries > 0
         return result
     fields = (*reply, *_FETCH_REPLY_DEFAULTS[len(reply) :])
     statuses, rows, wait_ms, expired_pairs, dead_pairs, scores, topic_lines, cancelled_pairs = (

@@ -1,0 +1,208 @@
+"""Tests for the lines in which the retries of slow failures wait for a turn."""
+
+from __future__ import annotations
+
+import pytest
+import redis
+
+from groupqueue import get_queue, publish
+from groupqueue.core import calls
+from groupqueue.core.calls.worker import Preference
+from groupqueue.core.calls.worker.lease_rows import decode_lease, decode_waited_ms
+from groupqueue.core.messages import Lease
+from groupqueue.core.rate_limits import Rates, parse_rate
+from groupqueue.core.settlements import Settlement
+from groupqueue.worker.dispatch.retry_share import UNLIMITED_TURNS
+from support.servers import wait_until
+from tests.management.conftest import run_cli
+
+HOUR_MS = 3_600_000
+
+
+class Shard:
+    """The default queue, as a worker's fetches see it."""
+
+    def __init__(self, client: redis.Redis) -> None:
+        self.client = client
+        self.queue = get_queue()
+
+    def key(self, name: str) -> str:
+        return f"{self.queue.prefix}:{name}"
+
+    def fetch(self, *settlements: Settlement, groups=0, turns=0, **options) -> list[Lease]:
+        options |= {"turns": turns, "visibility_ms": HOUR_MS, "decode_leases": False}
+        call = calls.worker.fetch(self.queue.prefix, "worker", settlements, groups, **options)
+        self.reply = self.queue.perform(call)
+        return [decode_lease(row) for row in self.reply.rows]
+
+    def claim(self, groups=10, **options) -> list[str]:
+        return [lease.group for lease in self.fetch(groups=groups, **options)]
+
+    def fail(self, *leases: Lease, note="outage slow", delay=0) -> None:
+        self.fetch(
+            *(Settlement.retry(lease, delay, "hung")._replace(note=note) for lease in leases)
+        )
+
+    def add_retries(self, *groups: str, **options) -> None:
+        for group in groups:
+            publish("charge", {}, group=group, **options)
+            self.fail(*self.fetch(groups=1))
+
+    def backdate(self, group: str, *, failing_ms: int = 0, waiting_ms: int = 0) -> None:
+        """Move a retry's first failure and its due time into the past."""
+        message_id, first_ms, *others = self.client.hget(self.key("slow"), group).split()
+        due_ms = int(first_ms) - waiting_ms
+        record = b" ".join([message_id, b"%d" % (due_ms - failing_ms), *others])
+        self.client.hset(self.key("slow"), group, record)
+        self.client.zadd(self.key("ready:0"), {group: due_ms})
+
+
+@pytest.fixture
+def shard(default_client):
+    shard = Shard(default_client)
+    yield shard
+    assert not shard.queue.check_integrity().faults
+
+
+def test_new_group_passes_any_number_of_due_retries(shard):
+    groups = [f"order-{number}" for number in range(800)]
+    for group in groups:
+        publish("charge", {}, group=group)
+    while leases := shard.fetch(groups=400):
+        shard.fail(*leases, delay=3600)
+    shard.client.zadd(shard.key("ready:0"), dict.fromkeys(groups, 1))
+    publish("mail", {}, group="mail")
+
+    assert (shard.claim(), shard.reply.wait_ms) == ([], 0)  # One call moves only 500.
+    assert shard.claim() == ["mail"]
+    assert shard.reply.wait_ms > 0
+    assert len(shard.claim(turns=3)) == shard.reply.used_turns == 3
+    assert shard.reply.has_waiting_retries
+
+
+def test_waiting_uses_no_attempt_and_keeps_the_order(shard):
+    shard.add_retries("order")
+    publish("ship", {}, group="order")
+    counters = shard.queue.snapshot().counters
+
+    assert shard.claim() == shard.claim() == []
+    assert shard.queue.snapshot().counters == counters
+    [lease] = shard.fetch(groups=5, turns=5)
+    assert (b"charge" in lease.payload, lease.deliveries, lease.outages) == (True, 2, 1)
+    [lease] = shard.fetch(Settlement.ack(lease), groups=5)
+    assert b"ship" in lease.payload
+    assert not shard.client.exists(shard.key("slow"), shard.key("retries:0"))
+
+
+def test_quick_failure_needs_no_turn(shard):
+    shard.add_retries("order")
+    shard.fail(*shard.fetch(groups=1, turns=1), note="")
+
+    assert shard.claim() == ["order"]
+
+
+def test_recent_failure_passes_an_outage_for_a_limited_time(shard):
+    shard.add_retries("outage", "overdue", "recent")
+    shard.backdate("outage", failing_ms=2 * HOUR_MS, waiting_ms=HOUR_MS)
+    shard.backdate("overdue", failing_ms=2 * HOUR_MS, waiting_ms=3 * HOUR_MS)
+
+    assert shard.claim(turns=3) == ["overdue", "recent", "outage"]
+    assert [decode_waited_ms(row) // HOUR_MS for row in shard.reply.rows] == [3, 0, 1]
+
+
+def test_tiers_share_the_turns_by_priority(shard):
+    shard.add_retries("low")
+    shard.add_retries("high", priority=4)
+
+    assert shard.claim(turns=1, preference=Preference(preferred=1)) == ["high"]
+    assert shard.claim(turns=1, preference=Preference(min_tier=1)) == []
+    assert not shard.reply.has_waiting_retries
+    assert shard.claim(turns=1) == ["low"]
+
+
+def test_retries_do_not_take_all_of_a_rate_limit(shard):
+    shard.add_retries("a", "b")
+    publish("mail", {}, group="mail")
+    shard.client.zincrby(shard.key("ready:0"), -1, "mail")
+    shard.backdate("a", waiting_ms=HOUR_MS)
+    shard.backdate("b", waiting_ms=HOUR_MS)
+    shard.fail(*shard.fetch(groups=1, turns=1))
+
+    assert shard.claim(turns=1, rates=Rates(parse_rate("1/h"), None)) == ["mail"]
+
+
+def test_retries_leave_half_of_the_slots_until_they_succeed(shard):
+    shard.add_retries(*["hooks"] * 8, width=4)
+    first, second = shard.fetch(groups=10, turns=10)
+    assert not shard.reply.has_waiting_retries  # More turns wouldn't help.
+
+    publish("charge", {}, group="hooks", width=4)
+    [healthy] = shard.fetch(groups=10, turns=10)
+    assert healthy.failures == 0
+
+    acks = map(Settlement.ack, (first, second, healthy))
+    assert len(shard.fetch(*acks, groups=10, turns=UNLIMITED_TURNS)) == 4
+
+
+def test_retry_now_needs_no_turn(shard):
+    shard.add_retries("a", "b")
+    shard.queue.retry("b")
+
+    assert shard.claim() == ["b"]
+    assert shard.claim(turns=5) == ["a"]
+
+
+def test_paused_and_purged_groups_leave_the_line(shard):
+    shard.add_retries("paused", "purged", "waiting")
+    shard.queue.pause("paused")
+    shard.queue.purge("purged")
+
+    assert shard.claim(turns=5) == ["waiting"]
+    shard.queue.resume("paused")
+    assert shard.claim() == []
+    assert shard.claim(turns=1) == ["paused"]
+
+
+def test_retry_expires_while_it_waits(shard):
+    shard.add_retries("order", expires_in=0.2)
+    publish("ship", {}, group="order")
+
+    wait_until(shard.claim, "the next message")
+    assert shard.queue.snapshot().counters["expired"] == 1
+
+
+def test_lease_that_is_given_back_needs_another_turn(shard):
+    shard.add_retries("order")
+    [lease] = shard.fetch(groups=1, turns=1)
+
+    assert shard.fetch(Settlement.unclaim(lease, *shard.reply.places), groups=1) == []
+    assert shard.claim(turns=1) == ["order"]
+
+
+def test_caller_without_a_share_claims_every_retry(shard):
+    shard.add_retries("a", "b")
+
+    assert shard.claim(turns=None) == ["a", "b"]
+
+
+def test_waiting_retries_count_for_autoscaling(shard):
+    shard.add_retries("a", "b")
+
+    assert shard.queue.snapshot().runnable == 2
+
+
+def test_resharding_moves_the_waiting_retries(shard):
+    groups = [f"order-{number}" for number in range(8)]
+    shard.add_retries(*groups)
+    assert run_cli("reshard", "--to=2", "--yes").code == 0
+    assert run_cli("reshard", "--to=1", "--yes").code == 0
+
+    assert shard.claim() == []
+    assert sorted(shard.claim(turns=10)) == groups
+
+
+def test_earlier_release_finds_the_retry_within_a_minute(shard):
+    shard.add_retries("order")
+    seconds, _ = shard.client.time()
+
+    assert shard.client.zscore(shard.key("ready:0"), "order") <= (seconds + 60) * 1000

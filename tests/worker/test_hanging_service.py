@@ -1,0 +1,205 @@
+"""A service that hangs delays only the tasks that need it, with the README's settings.
+
+A first attempt fails slowly by itself. Each retry then hangs until the test ends it, so the tests
+count starts instead of measuring waits.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from support.servers import wait_until
+from tests.promises.old_releases import old_code  # noqa: F401 - a fixture
+from tests.worker.developer_site import Site
+
+ORDERS = 16
+TASKS = """
+import asyncio, time
+from django.conf import settings
+from groupqueue.tasks import task
+
+EVENTS = settings.BASE_DIR / "events"
+RETRIED = {"backoff": (0.001, 0.001)}
+
+def record(text):
+    with EVENTS.open("a") as file:
+        file.write(text + "\\n")
+
+def request(number):
+    if f"first {number}" not in EVENTS.read_text().splitlines():
+        record(f"first {number}")
+        time.sleep(0.11)
+        raise (TimeoutError if number % 2 else ValueError)("504")
+    record(f"retry {number}")
+    time.sleep(0.11)
+    while True:
+        try:
+            answer = next(settings.BASE_DIR.glob("answer-*"))
+            answer.unlink()
+            break
+        except (StopIteration, FileNotFoundError):
+            time.sleep(0.01)
+    if answer.suffix == ".timeout":
+        raise TimeoutError
+    record(f"charged {number}")
+
+@task(group="order-{number}", **RETRIED)
+def charge(number): request(number)
+
+@task(group="order-{number}", **RETRIED)
+async def acharge(number): await asyncio.to_thread(request, number)
+
+@task(concurrency=4, **RETRIED)
+def hook(number): request(number)
+
+@task(group="order-{number}")
+def ship(number): record(f"shipped {number}")
+
+@task
+def mail(): record("mail 0")
+"""
+HANDLERS = """
+from groupqueue import handler
+from shop.tasks import RETRIED, request
+
+@handler("charge", batch=5, **RETRIED)
+def charge(deliveries): request(deliveries[0].payload)
+"""
+CALLS = {
+    "several tasks": "[charge, acharge, charge.using(priority=50)][n % 3].enqueue(n)",
+    "concurrency": "hook.enqueue(n)",
+    "batches": "publish('charge', n, group=f'order-{n}')",
+}
+
+
+class Shop:
+    """Controls the service, and reads what the tasks have recorded."""
+
+    def __init__(self, site: Site) -> None:
+        self.site = site
+        self._answers = 0
+        site.create(debug=False)
+        site.save("shop/tasks.py", TASKS)
+        site.save("shop/handlers.py", HANDLERS)
+        site.save("events", "")
+
+    def order(self, call: str = "charge.enqueue(n)", count: int = ORDERS) -> None:
+        self.site.call(f"exec({f'for n in range({count}): {call}; ship.enqueue(n)'!r})")
+
+    def answer(self, kind: str, count: int = 1) -> None:
+        for _ in range(count):
+            self._answers += 1
+            (self.site.project.directory / f"answer-{self._answers}.{kind}").touch()
+
+    def read(self) -> list[str]:
+        return self.site.read("events").splitlines()
+
+    def count(self, event: str) -> int:
+        return sum(line.startswith(event) for line in self.read())
+
+    def wait_for(self, event: str, count: int) -> None:
+        wait_until(lambda: self.count(event) >= count, f"{count} of {event!r}")
+
+
+@pytest.fixture
+def shop(site):
+    shop = Shop(site)
+    yield shop
+    shop.answer("ok", ORDERS)
+
+
+@pytest.mark.parametrize(
+    ("call", "shards"), [("several tasks", 3), ("concurrency", 1), ("batches", 1)]
+)
+def test_retries_leave_threads_free_and_then_drain_on_all(shop, call, shards):
+    shop.site.append("mysite/settings.py", f'GROUPQUEUE["default"]["SHARDS"] = {shards}')
+    shop.order(CALLS[call])
+    worker = shop.site.start("--processes=1", "--concurrency=4", "--burst")
+    shop.wait_for("first", ORDERS)
+    shop.wait_for("retry", 2)
+
+    shop.site.call("mail.enqueue()")
+    shop.wait_for("mail", 1)
+    assert shop.count("retry") == 2
+
+    wait_until(lambda: worker.log.count("next attempt") == ORDERS, "the first failures")
+    shop.answer("ok", 10)
+    shop.wait_for("retry", 10 + 4)
+    shop.answer("ok", ORDERS - 10)
+    assert worker.wait() == 0
+    assert shop.count("retry") == shop.count("shipped") == ORDERS
+    if call != "concurrency":
+        events = shop.read()
+        for number in range(ORDERS):
+            assert events.index(f"charged {number}") < events.index(f"shipped {number}")
+
+
+def test_single_thread_runs_new_tasks_after_one_attempt(shop):
+    shop.site.append("mysite/settings.py", 'GROUPQUEUE["default"]["SHARDS"] = 3')
+    rest = "from groupqueue.worker.dispatch import retry_share; retry_share.MIN_REST_SECONDS = 3600"
+    shop.site.append("shop/tasks.py", rest)
+    shop.order(count=5)
+    worker = shop.site.start("--processes=1")
+    shop.wait_for("retry", 1)
+    shop.site.call("mail.enqueue(); mail.enqueue(); mail.using(queue_name='mail').enqueue()")
+
+    shop.answer("timeout")
+    shop.wait_for("retry", 2)
+    assert (shop.count("first"), shop.count("mail")) == (5, 3)
+
+    def has_retried_all() -> bool:
+        retries = shop.count("retry")
+        shop.answer("timeout")
+        shop.wait_for("retry", retries + 1)
+        return {f"retry {number}" for number in range(5)} <= set(shop.read())
+
+    wait_until(has_retried_all, "every shard to get turns")
+
+    # A shutdown doesn't wait for the line, and the next worker finds it.
+    worker.request_stop()
+    shop.answer("ok", 5)
+    assert worker.wait() == 0
+    shop.site.burst()
+    assert shop.count("shipped") == 5
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("old_commit", ["9d789803"])
+def test_earlier_release_runs_a_waiting_retry_and_reads_its_errors(shop, old_code):  # noqa: F811
+    shop.order(count=2)
+    shop.answer("timeout", 5)
+    worker = shop.site.start("--processes=1")
+    shop.wait_for("retry", 6)
+    # End the parking, which would take up to a minute.
+    shop.site.call("[get_queue().retry(f'order-{n}') for n in range(2)]")
+    check = """
+from groupqueue.tasks.compat import task_finished
+def check(task_result, **_):
+    assert all("Traceback" in error.traceback for error in task_result.errors)
+    record("checked 0")
+task_finished.connect(check)
+"""
+    shop.site.append("shop/tasks.py", check)
+    shop.site.start("--processes=1", launcher=("sh", "-c", 'cd "$0" && exec "$@"', str(old_code)))
+    shop.wait_for("retry", 7)
+
+    worker.request_stop()
+    shop.answer("ok", 2)
+    shop.wait_for("shipped", 2)
+    shop.wait_for("checked", 2)
+    assert shop.count("charged") == 2
+
+
+def test_console_shortens_the_projects_own_transient_errors(site):
+    site.create()
+    site.append("mysite/settings.py", 'GROUPQUEUE["default"]["TRANSIENT_ERRORS"] = [ValueError]')
+    site.append(
+        "shop/tasks.py", "from groupqueue import Retry\n@task\ndef wait(): raise Retry(3600)"
+    )
+    site.call("refund.enqueue(1); wait.enqueue()")
+
+    log = site.burst().log
+
+    assert "ValueError: card declined" in log
+    assert "Traceback" not in log
+    assert ": Retry\n" in log
