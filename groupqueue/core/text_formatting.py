@@ -134,8 +134,9 @@ def format_with_messages(
 
 def _format_line(error: BaseException) -> str:
     message = get_message(error)
-    has_default_reason = isinstance(error, Retry) and message == str(Retry())
-    return type(error).__name__ if has_default_reason else f"{type(error).__name__}: {message}"
+    if issubclass(type(error), Retry) and message == str(Retry()):
+        message = "no reason given"  # The default of `reason` is part of the public signature.
+    return f"{type(error).__name__}: {message}"
 
 
 def _quote_message(summary: traceback.TracebackException, **options: Any) -> Iterator[str]:

@@ -332,6 +332,7 @@ def test_tuples_that_bypass_their_constructors_have_the_expected_fields():
         "settlement",
         "error",
         "attempt",
+        "is_transient",
     )
     assert [name for name in Lease._fields if name not in Lease._field_defaults] == [
         "group",

@@ -76,6 +76,10 @@ async def create_durable_keys(shard: Shard) -> None:
 
 async def create_uncommon_keys(shard: Shard) -> None:
     await create_streak_keys(shard)
+    await shard.publish("hanging")
+    for _ in range(2):
+        [lease] = (await shard.transport.fetch("w", [], 1, visibility=30)).leases
+        await shard.transport.settle(Settlement.retry(lease, 0)._replace(note="slow"))
     await shard.publish_many([("many", b"1", 0)] * 200)
     options = EnvelopeOptions(dedup_key="key", dedup_ms=60_000)
     twice = [Envelope(new_id(), "linked", 0, b"1", options, needs_link=True) for _ in range(2)]

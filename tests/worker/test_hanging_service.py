@@ -202,4 +202,4 @@ def test_console_shortens_the_projects_own_transient_errors(site):
 
     assert "ValueError: card declined" in log
     assert "Traceback" not in log
-    assert ": Retry\n" in log
+    assert "Retry: no reason given" in log

@@ -305,7 +305,7 @@ end
 --   get_wait_ms  returns the time until an unpicked group is due: 0 for now, WAIT_INDEFINITELY if there is none
 --   count_due    returns how many of the entries are due
 --@include format_int
---@lazy read_candidates
+--@lazy read_candidates_with_retries
 local TIER_NAMES = { [0] = "0", "1", "2", "3", "4" }
 
 local function make_picker(shard, request)
@@ -316,7 +316,7 @@ local function make_picker(shard, request)
     local ready = "ready:" .. TIER_NAMES[tier]
     if shard.size[ready] > 0 then
       if request.retries then
-        candidates[tier] = read_candidates(shard, request, TIER_NAMES[tier])
+        candidates[tier] = read_candidates_with_retries(shard, request, TIER_NAMES[tier])
       else
         candidates[tier] = redis.call("ZRANGE", shard.prefix .. ":" .. ready, "0", last_rank, "WITHSCORES")
       end

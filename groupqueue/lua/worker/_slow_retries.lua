@@ -238,7 +238,7 @@ local function offer_slot_to_retries(shard, parent)
   end
 end
 
---@define read_candidates
+--@define read_candidates_with_retries
 -- Return the picker's candidates in a tier, as {group, score, …}. They include a retry for each turn.
 --@include format_int
 --@include format_score
@@ -273,7 +273,7 @@ local function read_line(shard, retries, tier, count)
   return groups
 end
 
-local function read_candidates(shard, request, tier)
+local function read_candidates_with_retries(shard, request, tier)
   local retries = request.retries
   local count = request.max_groups + 1
   local candidates = park_slow_retries(shard, retries, tier, count)
@@ -291,12 +291,12 @@ local function read_candidates(shard, request, tier)
 end
 
 --@define lease_retry
--- Lease a retry that the picker has chosen, by calling `lease_group`. Return the row, or nil if the retry can't start.
+-- Lease a retry that the picker has chosen, by calling `lease`. Return the row, or nil if the retry can't start.
 --@include format_int
 --@include get_parent_group
 --@include has_slot_for_retry
 --@include write_slow_record
-local function lease_retry(shard, request, group, tier, lease_group)
+local function lease_retry(shard, request, group, tier, lease)
   local retries = request.retries
   local record = retries.offered[group]
   local parent = get_parent_group(group)
@@ -309,7 +309,7 @@ local function lease_retry(shard, request, group, tier, lease_group)
   record.since_ms = 0
   record.parked_ms = 0
   write_slow_record(shard, group, record)
-  local row = lease_group(shard, request, group, tier)
+  local row = lease(shard, request, group, tier)
   if not row then return nil end
   retries.turns = retries.turns - 1
   local first_four = string.match(row[LEASE_FAILURES] .. " 0 0 0", "^%d+ %d+ %d+ %d+")

@@ -334,7 +334,8 @@ def _succeed(call: HandlerCall) -> CallResult:
     seconds = time.monotonic() - call.started_at
     if not call.is_lost:
         # A faster CallResult(call.deliveries, seconds), because this runs for every message.
-        return tuple.__new__(CallResult, (call.deliveries, seconds, _SUCCEEDED, None, None, None))
+        fields = (call.deliveries, seconds, _SUCCEEDED, None, None, None, False)
+        return tuple.__new__(CallResult, fields)
     # The handler may have stopped early on `lease_lost`. Redis can still hold the lease, for
     # example if only the reply to a renewal was lost, and would then accept an ack.
     finished = call.get_acknowledged()

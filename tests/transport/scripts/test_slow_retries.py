@@ -195,7 +195,7 @@ def test_resharding_moves_the_waiting_retries(shard):
     groups = [f"order-{number}" for number in range(8)]
     shard.add_retries(*groups)
     assert run_cli("reshard", "--to=2", "--allow-previous").code == 0
-    assert run_cli("reshard", "--to=1").code == 0
+    assert run_cli("reshard", "--to=1", "--yes").code == 0
 
     assert shard.claim() == []
     assert sorted(shard.claim(turns=10)) == groups

@@ -34,7 +34,7 @@ class FakeClient(ShardClient):
         """The number of groups and of free threads in each fetch."""
 
     def start_fetch(
-        self, groups: int, free_threads: int = 0, max_messages: int | None = None
+        self, groups: int, free_threads: int = 0, max_messages: int | None = None, turns: int = 0
     ) -> Any:
         self.demands.append((groups, free_threads))
         self.events.append(f"{self._fetch_name} begins")
