@@ -16,7 +16,7 @@ def test_format_error_includes_causes() -> None:
 
     assert format_error(ValueError("no")) == "ValueError: no"
     assert format_error(with_cause(Retry(), refused)) == (
-        f"Retry: {Retry()}, from ConnectionRefusedError: refused"
+        "Retry: no reason given, from ConnectionRefusedError: refused"
     )
     while_handling = Retry()
     while_handling.__context__ = refused

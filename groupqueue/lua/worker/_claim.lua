@@ -41,7 +41,7 @@
 --   queue_rate     the queue's default rate limit: "<interval in µs> <burst>" or ""
 --   group_rate     the default rate limit per group, in the same format
 --   is_isolated    whether to claim quarantined messages instead of due groups
---   turns          how many retries of slow failures may be claimed, or nil for any number
+--   turns          how many retries of slow failures may be claimed, or nil to ignore their lines
 --   places         an optional table that receives, for each lease, the score that its group had
 -- Return the leases, each {group, token, deliveries, failures, tier, element, …} (see extend_batch), and the
 -- ms until the next group is due: 0 if a group is due now, WAIT_INDEFINITELY if there is none.
@@ -253,7 +253,7 @@ local function claim(shard, request)
 
   local leases = {}
   if has_flag(shard, "stopped") then return leases, WAIT_INDEFINITELY end
-  if shard.size.errors > 0 and not request.is_isolated then request.retries = open_retry_lines(shard, request) end
+  if request.turns and shard.size.errors > 0 then request.retries = open_retry_lines(shard, request.turns) end
   shard.drop_budget = MAX_DROPPED
   shard.lease_budget = MAX_MESSAGES
   shard.lease_budget_bytes = MAX_BYTES

@@ -210,10 +210,10 @@ local function apply_failure_or_release(shard, settlement)
   -- The worker may not know that the task was cancelled. An expected error is the task's answer, like a return value.
   local is_marked = settlement.outcome ~= "decline" and is_cancelled(head)
   if is_marked or settlement.release_kind == "cancel" then return settle_cancelled(shard, settlement, head) end
-  local has_ended_attempt = settlement.outcome ~= "release" or settlement.release_kind == "snooze"
+  local has_stopped_retrying = settlement.outcome == "halt" or settlement.release_kind == "snooze"
   if settlement.is_slow then
     record_slow_failure(shard, settlement)
-  elseif has_ended_attempt and shard.size.errors > 0 then
+  elseif has_stopped_retrying and shard.size.errors > 0 then
     forget_slow_failure(shard, settlement.group)
   end
   return outcomes[settlement.outcome](shard, settlement)

@@ -11,8 +11,9 @@
 -- script can take the group out of the line by rescheduling it. That score is at most a minute away, so the retry also
 -- runs if the keys are lost, or if only workers of an earlier release remain.
 --
--- A record is "<id> <first_ms> <waited_ms> <since_ms> <parked_ms>":
+-- A record is "<id> <failures> <first_ms> <waited_ms> <since_ms> <parked_ms>":
 --   id         the head
+--   failures   its failure count. A quick failure changes that count, and so ends the record without a write
 --   first_ms   the time of its first slow failure
 --   waited_ms  how long it has waited for its earlier turns
 --   since_ms   when its current wait began, or 0
@@ -27,21 +28,25 @@
 --@include try_read
 local function read_slow_record(shard, group)
   local stored = try_read("HMGET", shard.prefix .. ":slow", group) or {}
-  local id, first_ms, waited_ms, since_ms, parked_ms = string.match(stored[1] or "", "^(%x+) (%d+) (%d+) (%d+) (%d+)$")
+  local id, failures, first_ms, waited_ms, since_ms, parked_ms =
+    string.match(stored[1] or "", "^(%x+) (%d+) (%d+) (%d+) (%d+) (%d+)$")
   if not id then return nil end
+  local counted = try_read("HMGET", shard.prefix .. ":failures", group) or {}
+  if failures ~= string.match(counted[1] or "0", "^%d+") then return nil end
   local head = try_read("LINDEX", shard.prefix .. ":q:" .. group, "0") or ""
   if string.sub(head, 1, ID_LENGTH) ~= id then return nil end
   return {
-    id = id, first_ms = tonumber(first_ms), waited_ms = tonumber(waited_ms), since_ms = tonumber(since_ms),
-    parked_ms = tonumber(parked_ms), expires_ms = tonumber(string.sub(head, EXPIRES_START, HEADER_LENGTH)) or 0,
+    id = id, failures = failures, first_ms = tonumber(first_ms), waited_ms = tonumber(waited_ms),
+    since_ms = tonumber(since_ms), parked_ms = tonumber(parked_ms),
+    expires_ms = tonumber(string.sub(head, EXPIRES_START, HEADER_LENGTH)) or 0,
   }
 end
 
 --@define write_slow_record
 --@include format_int
 local function write_slow_record(shard, group, record)
-  local fields = { record.id, format_int(record.first_ms), format_int(record.waited_ms), format_int(record.since_ms),
-    format_int(record.parked_ms) }
+  local fields = { record.id, record.failures, format_int(record.first_ms), format_int(record.waited_ms),
+    format_int(record.since_ms), format_int(record.parked_ms) }
   redis.pcall("HSET", shard.prefix .. ":slow", group, table.concat(fields, " "))
   redis.call("EXPIRE", shard.prefix .. ":slow", SLOW_TTL_SECONDS)
 end
@@ -64,22 +69,28 @@ local function forget_slow_failure(shard, group)
 end
 
 --@define record_slow_failure
--- Make the next attempt of a settlement's head wait for a turn.
+-- Make the next attempt of a settlement's head wait for a turn. Call this before the failure is counted.
+--@include format_int
+--@include get_failure_count
 --@include format_score
 --@include get_parent_group
 --@include read_slow_record
 --@include write_slow_record
 local function record_slow_failure(shard, settlement)
   local group = settlement.group
-  if read_slow_record(shard, group) then -- This attempt was such a retry itself.
+  local record = read_slow_record(shard, group)
+  if record then -- This attempt was such a retry itself.
     local now = format_score(shard.now)
     local parent = get_parent_group(group)
     redis.call("SET", shard.prefix .. ":retried:" .. settlement.tier, now, "EX", SLOW_TTL_SECONDS)
     if parent then redis.call("SET", shard.prefix .. ":retried:/" .. parent, now, "EX", SLOW_TTL_SECONDS) end
-    return
+  else
+    local id = string.sub(redis.call("LINDEX", settlement.list, "0") or "", 1, ID_LENGTH)
+    record = { id = id, first_ms = shard.now_ms, waited_ms = 0, since_ms = 0, parked_ms = 0 }
   end
-  local id = string.sub(redis.call("LINDEX", settlement.list, "0") or "", 1, ID_LENGTH)
-  write_slow_record(shard, group, { id = id, first_ms = shard.now_ms, waited_ms = 0, since_ms = 0, parked_ms = 0 })
+  local new_failures = settlement.outcome == "retry" and 1 or 0 -- A timeout counts as a crash instead.
+  record.failures = format_int(tonumber(get_failure_count(shard, group)) + new_failures)
+  write_slow_record(shard, group, record)
 end
 
 --@define get_retried_ms
@@ -111,9 +122,8 @@ end
 --@include try_read
 local MAX_MOVED = 500
 
-local function open_retry_lines(shard, request)
+local function open_retry_lines(shard, turns)
   if (try_read("HLEN", shard.prefix .. ":slow") or 0) == 0 then return nil end
-  local turns = request.turns or UNLIMITED_TURNS
   return { turns = turns, is_unlimited = turns >= UNLIMITED_TURNS, budget = MAX_MOVED, offered = {} }
 end
 

@@ -68,7 +68,8 @@ local settlement_count = tonumber(ARGV[12])
 local mode = tonumber(ARGV[13])
 local wants_places = mode ~= 0
 local is_isolated = mode == 2
-local turns = mode >= FIRST_TURNS_MODE and mode - FIRST_TURNS_MODE or nil
+local has_turn_limit = mode >= FIRST_TURNS_MODE
+local turns = has_turn_limit and mode - FIRST_TURNS_MODE or UNLIMITED_TURNS
 
 -- Decode `count` settlements from ARGV[offset] onwards, and return them and the offset of the next argument. Set
 -- `shard.has_unused` and `shard.has_task_results` if any settlement has these parts.
@@ -180,7 +181,7 @@ local request = {
   group_rate = group_rate,
   places = places,
   is_isolated = is_isolated,
-  turns = turns,
+  turns = not is_isolated and turns,
 }
 local leases, wait_ms = claim(shard, request)
 wait_ms = min_wait(wait_ms, scheduled_ms)
@@ -194,7 +195,7 @@ elseif min_tier > 0 and is_lower_tier_due(shard, min_tier) then
 end
 if is_promoting then wait_ms = STILL_PROMOTING end
 local turns_reply
-if turns and request.retries then
+if has_turn_limit and request.retries then
   turns_reply = { turns - request.retries.turns, count_waiting_retries(shard, min_tier) }
 end
 return build_reply(shard, results, leases, wait_ms, places, turns_reply)

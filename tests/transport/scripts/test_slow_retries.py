@@ -50,9 +50,9 @@ class Shard:
 
     def backdate(self, group: str, *, failing_ms: int = 0, waiting_ms: int = 0) -> None:
         """Move a retry's first failure and its due time into the past."""
-        message_id, first_ms, *others = self.client.hget(self.key("slow"), group).split()
+        message_id, failures, first_ms, *others = self.client.hget(self.key("slow"), group).split()
         due_ms = int(first_ms) - waiting_ms
-        record = b" ".join([message_id, b"%d" % (due_ms - failing_ms), *others])
+        record = b" ".join([message_id, failures, b"%d" % (due_ms - failing_ms), *others])
         self.client.hset(self.key("slow"), group, record)
         self.client.zadd(self.key("ready:0"), {group: due_ms})
 
