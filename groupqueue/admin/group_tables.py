@@ -157,6 +157,8 @@ def _held_cells(group: GroupView, now: datetime.datetime) -> Sequence[Cell]:
 def _parked_cells(group: GroupView, now: datetime.datetime) -> Sequence[Cell]:
     if group.paused_topic:
         return (Cell(_("when its task or topic is resumed")),)
+    if group._awaits_turn:
+        return (Cell(_("when it gets a turn")),)
     due_at = group.due_at or now
     remaining = (due_at - now).total_seconds()
     return (Cell(formatting.format_duration(remaining), format_exact_time(due_at), "number"),)

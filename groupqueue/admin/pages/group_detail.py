@@ -127,6 +127,8 @@ def _detail_rows(explanation: Explanation, queue: str) -> Iterator[tuple[str, Ce
     is_busy = view.state == "leased" or view.in_flight >= view.width > 0
     if view.due_at and not is_busy and not view.paused_topic:
         label = _("Waiting for a worker since") if view.state == "due" else _("Waiting until")
+        if view._awaits_turn:
+            label = _("Waiting for a turn since")
         yield label, formatting.timestamp(view.due_at)
     if explanation.leased_since:
         yield _("Running since"), formatting.timestamp(explanation.leased_since)

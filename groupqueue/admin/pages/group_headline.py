@@ -97,12 +97,18 @@ def _describe_waiting(story: Story, call: str, context: PageContext) -> Notice:
         return Notice(text=text, details=[_format_sentence(story.explanation.reason)], links=[link])
     if view.state == "unhandled":
         return Notice(text=_("%s has no handler.") % call, details=[reason])
-    if view.failures and view.state in ("parked", "due") and not view.is_quarantined:
+    has_failed = view.failures or view._awaits_turn  # A timeout isn't counted in `failures`.
+    if has_failed and view.state in ("parked", "due") and not view.is_quarantined:
         now = datetime.datetime.now(datetime.UTC)
         params["delay"] = formatting.format_duration(((view.due_at or now) - now).total_seconds())
         text = _("%(call)s failed, and will be retried in %(delay)s.")
         if view.state == "due":
             text = _("%(call)s failed, and is waiting for a worker to retry it.")
+        elif view._awaits_turn:
+            text = _(
+                "%(call)s failed slowly, so its retry is waiting for a turn. Such retries only get"
+                " a share of the workers' threads."
+            )
         details = list(_describe_later_steps(story, context))
         return Notice(text=text % params, details=details)
     if view.state == "due":

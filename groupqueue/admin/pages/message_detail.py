@@ -203,7 +203,8 @@ def _detail_rows(details: MessageDetails, context: PageContext) -> Iterator[tupl
             yield _("Worker"), formatting.identifier(head.group.holder, link=link)
         elif head.state == "parked" and head.group.due_at and not head.group.paused_topic:
             # Paused topics are excluded because a pause has no end time.
-            yield _("Next attempt"), formatting.timestamp(head.group.due_at)
+            label = _("Waiting for a turn since") if head.group._awaits_turn else _("Next attempt")
+            yield label, formatting.timestamp(head.group.due_at)
     if letter := details.dead_letter:
         yield _("Dead-lettered"), formatting.timestamp(letter.died_at)
         if letter.first_died_at:
