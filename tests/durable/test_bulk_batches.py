@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import time
 from collections.abc import Callable, Iterator
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -143,6 +145,27 @@ def test_redriven_row_is_updated_once() -> None:
         assert repair("redrive")
 
     assert sum(statement["sql"].startswith("UPDATE") for statement in statements) == 6
+
+
+def test_many_failed_groups_in_a_slow_database_do_not_fail_an_action(
+    monkeypatch, snapshots
+) -> None:
+    def execute_slowly(execute: Any, *arguments: Any) -> Any:
+        nonlocal now
+        now += 0.5
+        return execute(*arguments)
+
+    fill("cancel")
+    while lease := get_transport().claim("worker", 60):
+        get_transport().settle(Settlement.dead_group(lease, "test"))
+    now = time.monotonic()
+    for module in ("transport.deadlines", "database.query_timeouts"):
+        monkeypatch.setattr(f"groupqueue.{module}.time", SimpleNamespace(monotonic=lambda: now))
+
+    with connection.execute_wrapper(execute_slowly):
+        assert get_queue().redrive() == 6
+
+    assert restore_groups(snapshots) == FULL
 
 
 @ON_POSTGRESQL
