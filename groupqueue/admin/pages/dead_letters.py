@@ -270,20 +270,18 @@ def redrive_button(
     """
     description = _("Redrive all matching dead letters")
     if "entry" in selection:
-        description = _("Redrive these dead letters")
+        description = ngettext("Redrive this dead letter", "Redrive these dead letters", total or 0)
     confirmation = ngettext(
-        "%s will return to the front of its group, and run again.",
+        "%s will return to the front of its group, with its attempts reset.",
         "%s will return to the front of their groups, and run in their original order.",
         total or 0,
     ) % _name_letters(examples, total, context)
-    if "upto" in selection and any(letter.reason == "group" for letter in examples):
-        confirmation += " " + _("A step that waits for another dead letter is left out.")
     return Button(
         action="redrive",
         label=_("Redrive %(count)s") % {"count": _format_total(total)},
         description=description,
         confirmation=confirmation,
-        fields=[rate_field(), reason_field()],
+        fields=[reason_field()] if total == 1 else [rate_field(), reason_field()],
         hidden=_get_job_fields(selection, total),
         is_safe=True,
     )
@@ -305,7 +303,7 @@ def drop_button(
         label=_("Delete %(count)s") % {"count": _format_total(total)},
         description=description,
         confirmation=confirmation % _name_letters(examples, total, context),
-        fields=[rate_field(), reason_field()],
+        fields=[reason_field()] if total == 1 else [rate_field(), reason_field()],
         hidden=_get_job_fields(selection, total),
     )
 

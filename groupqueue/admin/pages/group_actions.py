@@ -117,7 +117,7 @@ def _purge_button(
     button = Button(
         action="purge",
         label=_("Delete messages"),
-        description=_("Delete the waiting messages of group %(group)s") % {"group": name},
+        description=_("Delete messages in group %(group)s") % {"group": name},
         confirmation=effects.describe_purge(get_call_formatter(context)),
         fields=[group_tables.reason_field()],
         hidden={"upto": cutoff},
