@@ -403,6 +403,7 @@ class Operator:
         self, text: str, group: str, shown: GroupState, old: GroupState, new: GroupState
     ) -> None:
         stays_held = shown.is_held and new.is_held and shown.is_halted == new.is_halted
+        stays_held &= shown.queued[:1] == old.queued[:1]  # A redrive may have put a step ahead.
         assert not (stays_held and _NAMES_NEXT.search(text)), "1: it named a task, but none starts"
         if _NOTHING_STARTS in text:
             assert not new.next, "1: a task starts, although the dialog said that none would"
