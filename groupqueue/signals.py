@@ -202,12 +202,12 @@ def send_expired(queue: str, expired: Iterable[RemovedMessage]) -> None:
     """Send `message_expired` for each message that a fetch dropped, and log any last error."""
     for message in expired:
         if message.error:
+            is_ungrouped = message.group == message.id
             log.warning(
-                "Message %s failed and then expired, so group %r in queue %r continues without it."
-                " Last error: %r",
+                "Message %s in queue %r failed and then expired%s. Last error: %r",
                 message.id,
-                message.group,
                 queue,
+                "" if is_ungrouped else f", so group {message.group!r} continues without it",
                 message.error,
                 extra={
                     "action": "expired_after_failure",

@@ -64,7 +64,7 @@ class InspectionRules(BaseRules):
 
     def _check_expired(self, _name: str, _page_size: int) -> None:
         _now_ms, fields = self.transport.perform(calls.inspection.expired(self.prefix, list))
-        stored = self.redis.hgetall(f"{self.prefix}:work:expired")
+        stored = self.redis.hgetall(f"{self.prefix}:work:0")
         assert dict(zip(fields[::2], fields[1::2], strict=True)) == stored
 
     def _check_leased(self, name: str, _: int) -> None:

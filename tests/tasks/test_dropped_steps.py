@@ -164,14 +164,29 @@ def test_step_that_fails_and_expires_is_reported(
 
     doctor = run_cli("doctor")
     reports = [doctor.stdout, run_cli("errors").stdout, run_cli("message", result.id).stdout]
-    if not options:  # After a halt, the operator is warned instead of the worker.
-        reports.append(read_expiry_log(caplog))
+    reports.append(read_expiry_log(caplog))
     for report in reports:
         assert "ValueError: no funds" in report
         assert "order-1" in report
         assert " continue" in report
         assert "add workers" not in report
     assert doctor.code == 0
+    assert not get_queue().check_integrity().faults
+
+
+def test_each_resumed_step_that_expires_is_logged(
+    define: Define, default_client: redis.Redis, caplog: Log
+) -> None:
+    jobs = define_steps(define, {"expires_in": 3600, "max_attempts": 1}, error=ValueError("funds"))
+    enqueue_many(jobs.charge, [(1,), (2,)])
+    run_queues()
+    for group in ("order-1", "order-2"):
+        get_queue().resume(group)
+        expire_head(default_client, group)
+
+    run_queues()
+
+    assert read_expiry_log(caplog).count("ValueError: funds") == 2
 
 
 def test_errors_filters_expired_steps(define: Define, default_client: redis.Redis) -> None:
@@ -222,7 +237,7 @@ def test_snooze_is_not_a_failure(define: Define, default_client: redis.Redis, ca
 def test_damaged_record_of_expired_errors(
     define: Define, default_client: redis.Redis, caplog: Log, damage: str
 ) -> None:
-    key = f"{get_queue().prefix}:work:expired"
+    key = f"{get_queue().prefix}:work:0"
     if damage == "type":
         default_client.set(key, "damaged")
     else:
@@ -231,5 +246,5 @@ def test_damaged_record_of_expired_errors(
     fail_and_expire(define, default_client, ValueError("no funds"))
 
     assert "no funds" in read_expiry_log(caplog)
-    assert "[expired]" in run_cli("doctor").stdout
+    assert ("wrong-type" if damage == "type" else "[expired]") in run_cli("doctor").stdout
     assert damage == "type" or default_client.hlen(key) == 1

@@ -7,11 +7,12 @@
 --   expiries        "<minute of the last failure> <label>" → first_ms, for messages that expired after failing
 -- Both last 25 hours, to span two runs of a daily schedule.
 --
--- For an hour, `work:expired` has each label's latest such message: label → "<time in ms> <id> <group>\255<error>".
--- Its name is in a family of keys that every release's audit accepts.
+-- For an hour, `work:0` has each label's latest such message: label → "<time in ms> <id> <group>\255<error>".
+-- It has the name of an unused minute's metrics, because the audit of earlier releases would report a new name.
 --
 -- An operator's action can reset a head's counters. `streak:<group>` is then just "<id> <first_ms>", for 30 days. Only
--- the summary of errors reads this form, because the checks give such a head a fresh start.
+-- the summary of errors reads this form, because the checks give such a head a fresh start. If the head can
+-- expire, `streak:<id>.error` also keeps "<label>\n<error>" for 25 hours.
 --@const STREAK_TTL_SECONDS "90000"
 
 --@define read_inherited_streak
@@ -70,21 +71,37 @@ local function record_first_failure(shard, group, id, first_ms)
   redis.call("SET", key, id .. " " .. first_ms, "EX", FIRST_FAILURE_TTL_SECONDS)
 end
 
+--@define read_last_error
+-- Return the label and last error of the head `id`, even if an operator has resumed it, or nil if it hasn't failed.
+--@include try_read
+local function read_last_error(shard, group, id)
+  local last_error = try_read("HGET", shard.prefix .. ":errors", group)
+  if not last_error then
+    local kept = try_read("GET", shard.prefix .. ":streak:" .. id .. ".error")
+    return string.match(kept or "", "^([^\n]*)\n(.*)$")
+  end
+  local details = try_read("HGET", shard.prefix .. ":details", group)
+  return string.match(details or "", "^%d+ ([^\n]*)") or "", last_error
+end
+
 --@define keep_first_failure
 -- Record when a group's head first failed, if it has. Call this before its `failures` entry is deleted or restarted.
--- If the head has expired, also record its error, which will be gone when the next claim drops it.
+-- Also keep the error of a head that can expire, because it may be dropped before its next attempt.
 --@include try_read
 --@include record_first_failure
---@lazy is_expired
---@lazy record_expired_error
+--@include read_last_error
 local function keep_first_failure(shard, group)
   local first_ms = string.match(try_read("HGET", shard.prefix .. ":failures", group) or "", " (%d+)$")
   -- A crash has no entry in `failures`.
   first_ms = first_ms or string.match(try_read("HGET", shard.prefix .. ":details", group) or "", "^%d+")
   local head = first_ms and try_read("LINDEX", shard.prefix .. ":q:" .. group, "0")
   if not head then return end
-  record_first_failure(shard, group, string.sub(head, 1, ID_LENGTH), first_ms)
-  if is_expired(shard, head) then record_expired_error(shard, group, head) end
+  local id = string.sub(head, 1, ID_LENGTH)
+  record_first_failure(shard, group, id, first_ms)
+  if string.sub(head, EXPIRES_START, HEADER_LENGTH) == NO_EXPIRY then return end
+  local label, last_error = read_last_error(shard, group, id)
+  if not last_error then return end
+  redis.call("SET", shard.prefix .. ":streak:" .. id .. ".error", label .. "\n" .. last_error, "EX", STREAK_TTL_SECONDS)
 end
 
 --@define record_expired_streak
@@ -112,19 +129,19 @@ end
 --@include format_int
 --@include try_read
 --@include get_parent_group
+--@include read_last_error
 local MAX_EXPIRED_LABELS = 100
 local EXPIRED_TTL_SECONDS = "3600"
 
 local function record_expired_error(shard, group, head)
-  if shard.size.errors == 0 then return nil end
-  local last_error = try_read("HGET", shard.prefix .. ":errors", group)
+  local id = string.sub(head, 1, ID_LENGTH)
+  local label, last_error = read_last_error(shard, group, id)
   if not last_error then return nil end
-  local label = string.match(try_read("HGET", shard.prefix .. ":details", group) or "", "^%d+ ([^\n]*)") or ""
-  local key = shard.prefix .. ":work:expired"
+  local key = shard.prefix .. ":work:0"
   local count = try_read("HLEN", key)
   if not count then return last_error end -- A wrong type is left for the audit to report.
   if count >= MAX_EXPIRED_LABELS and redis.call("HEXISTS", key, label) == 0 then redis.call("DEL", key) end
-  local fields = { format_int(shard.now_ms), string.sub(head, 1, ID_LENGTH), get_parent_group(group) or group }
+  local fields = { format_int(shard.now_ms), id, get_parent_group(group) or group }
   redis.call("HSET", key, label, table.concat(fields, " ") .. "\255" .. last_error)
   redis.call("EXPIRE", key, EXPIRED_TTL_SECONDS)
   return last_error

@@ -603,5 +603,4 @@ def test_key_types_match_readme():
 
     # Only used by version 0.1.
     assert known.pop("wake:high") == "list"
-    assert listed.pop("work:expired") == known["work:"]
     assert known == listed
