@@ -62,7 +62,9 @@ def add_former_digest(codec: Codec, envelope: Envelope) -> Envelope:
     if not (options.dedup_key and options.due and envelope.topic in TASK_TOPICS):
         return envelope
     try:
-        content = codec.encode(envelope.topic, codec.decode(envelope.body).payload, None)
+        payload = codec.decode(envelope.body).payload
+        payload.pop("overrides_group", None)  # Those releases don't add this key.
+        content = codec.encode(envelope.topic, payload, None)
     except Exception:  # A malformed task mustn't block the outbox. Its worker reports the error.
         return envelope
     group = None if envelope.group == envelope.id else envelope.group

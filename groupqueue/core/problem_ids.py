@@ -12,6 +12,7 @@ PROBLEM_IDS = frozenset(
         "interrupted",
         "unhandled",
         "import-failed",
+        "key-shared",
         # Delays
         "no-worker",
         "long-wait",

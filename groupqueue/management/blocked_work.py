@@ -241,9 +241,7 @@ def _check_group_names(queue: PartialQueue, views: Sequence[GroupView]) -> None:
         with contextlib.suppress(GroupQueueError):  # The report matters more.
             for message in queue.peek(group, limit=1).messages:
                 if message.name == name:
-                    warn_if_group_changed(
-                        name, message.payload, message.published_at.timestamp() * 1000
-                    )
+                    warn_if_group_changed(name, message.payload)
 
 
 def _is_retried_after(view: GroupView, moment: datetime.datetime) -> bool:

@@ -11,7 +11,7 @@ from groupqueue.conf import get_config
 from groupqueue.core.calls.publish import Duplicates
 from groupqueue.core.messages import DedupBy, Envelope, Outgoing
 from groupqueue.core.unknown_options import hide_unknown, reject_keywords
-from groupqueue.publishing.encoding import prepare, prepare_all
+from groupqueue.publishing.encoding import build_envelope, prepare, prepare_all
 from groupqueue.publishing.middleware import aprepare
 from groupqueue.publishing.transactions import adispatch, dispatch
 
@@ -108,7 +108,7 @@ def publish(
     )
     envelope = prepare(get_config(queue), message)
     duplicates = dispatch(queue, [envelope], on_commit=on_commit, using=using)
-    return duplicates.get(0, envelope.id)
+    return str(duplicates.get(0, envelope.id))
 
 
 @hide_unknown
@@ -152,7 +152,7 @@ async def apublish(
     )
     envelope = await aprepare(prepare, get_config(queue), message)
     duplicates = await adispatch(queue, [envelope], on_commit=on_commit, using=using)
-    return duplicates.get(0, envelope.id)
+    return str(duplicates.get(0, envelope.id))
 
 
 def publish_many(
@@ -207,7 +207,7 @@ def publish_and_count_duplicates(messages: Iterable[Outgoing], *, queue: str) ->
 
 def validate_message(message: Outgoing, *, queue: str = "default") -> None:
     """Raise InvalidMessage if `publish_many` would reject the message. Nothing is sent."""
-    prepare(get_config(queue), message)
+    build_envelope(get_config(queue), message)
 
 
 class TopicPublisher:
@@ -265,7 +265,7 @@ class TopicPublisher:
         )
         envelope = prepare(get_config(queue), message)
         duplicates = dispatch(queue, [envelope], on_commit=on_commit, using=using)
-        return duplicates.get(0, envelope.id)
+        return str(duplicates.get(0, envelope.id))
 
     @hide_unknown
     async def apublish(
@@ -309,9 +309,9 @@ class TopicPublisher:
         )
         envelope = await aprepare(prepare, get_config(queue), message)
         duplicates = await adispatch(queue, [envelope], on_commit=on_commit, using=using)
-        return duplicates.get(0, envelope.id)
+        return str(duplicates.get(0, envelope.id))
 
 
 def _get_ids(envelopes: Sequence[Envelope], duplicates: Duplicates) -> list[str]:
     """Return the id of each message or, for a duplicate, the id of the original message."""
-    return [duplicates.get(index, envelope.id) for index, envelope in enumerate(envelopes)]
+    return [str(duplicates.get(index, envelope.id)) for index, envelope in enumerate(envelopes)]

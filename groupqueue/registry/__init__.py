@@ -19,6 +19,7 @@ from django.utils.module_loading import module_has_submodule
 from groupqueue import conf
 from groupqueue.core.display_names import TASK_TOPICS
 from groupqueue.core.handler_source_locations import CallSite, get_dotted_path, wrapped_callables
+from groupqueue.core.retries import RetryPolicy
 from groupqueue.exceptions import HandlerError
 from groupqueue.registry import discovery
 
@@ -37,6 +38,8 @@ class Entry(Protocol):
 
     @property
     def where(self) -> str: ...
+
+    def policy_for(self, policy: RetryPolicy) -> RetryPolicy: ...
 
 
 _handlers: dict[str, Entry] = {}

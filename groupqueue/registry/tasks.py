@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import time
 import zlib
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -17,7 +16,6 @@ class _OwnTask(NamedTuple):
     module: str
     digest: str
     queue: str
-    declared_ms: float
 
 
 _own: dict[str, _OwnTask] = {}
@@ -33,17 +31,12 @@ def record(path: str, function: Callable[..., Any], queue: str) -> None:
     """Record that this process has a task."""
     parameters = " ".join(get_signature(function).parameters)
     digest = checksum(path) + checksum(parameters)
-    _own[path] = _OwnTask(function.__module__, digest, queue, time.time() * 1000)
+    _own[path] = _OwnTask(function.__module__, digest, queue)
 
 
 def is_declared(path: str) -> bool:
     """Return whether this process has declared a task, even if its path doesn't lead to it."""
     return path in _own
-
-
-def is_declared_after(path: str, time_ms: float) -> bool:
-    """Return whether this process has declared a task, and did so after a time."""
-    return path in _own and _own[path].declared_ms > time_ms
 
 
 def get_paths(queue: str | None = None) -> list[str]:

@@ -92,6 +92,7 @@ SKIPPED_TICKS = {
 COUNTERS = {
     "published": _("Published"),
     "duplicates": _("Duplicates skipped"),
+    "collisions": _("Dedup key collisions"),
     "delivered": _("Delivered"),
     "acked": _("Succeeded"),
     "declined": _("Declined"),

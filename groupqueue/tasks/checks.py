@@ -7,6 +7,7 @@ import os
 import sys
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from inspect import ismethod
 from typing import Any, NamedTuple
 
 from django.core import checks
@@ -166,7 +167,8 @@ def _identify_rule(rule: object) -> object:
     """Return a value that is equal for rules that give the same names, or None without a rule."""
     if isinstance(rule, str):
         return get_shape(rule)
-    return None if rule is None else id(rule)  # A function is only known to agree with itself.
+    # A function is only known to agree with itself. Each access to a method creates a new object.
+    return rule if rule is None or ismethod(rule) else id(rule)
 
 
 def _identify_group(rule: object) -> object:
@@ -199,8 +201,8 @@ def _check_expiry(steps: Sequence[_Step]) -> Iterator[checks.CheckMessage]:
         if others := [other for other in steps if other is not step]:
             yield checks.Warning(
                 f"{step.path} has expires_in, and shares {_describe_option(step, 'group')} with"
-                f" {_name_tasks(others)}. If it expires, even after failed attempts, later steps"
-                " run without it",
+                f" {_name_tasks(others)}. If it expires, even after failed attempts, any later"
+                " steps run without it",
                 hint="For a deadline that halts the group, use retry_for instead. If no step"
                 " depends on this task, add on_exhausted='dead_letter'.",
                 id=f"{TAG}.W023",

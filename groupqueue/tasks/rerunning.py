@@ -81,6 +81,8 @@ def _build_message(
         options.pop("coalesce", None)
     builder = MessageBuilder(task, options)
     message = builder.build(task, arguments, new_group)
+    if original.payload.get("overrides_group"):
+        message.payload["overrides_group"] = True
     return replace(message, headers=original.headers), builder.get_record_ms(message)
 
 

@@ -8,11 +8,12 @@ from unittest import mock
 
 import pytest
 import redis
+from asgiref.sync import async_to_sync
 from django.db import transaction
 from django.test import Client
 from django.urls import reverse
 
-from groupqueue import Snooze, get_queue
+from groupqueue import Snooze, apublish, get_queue, publish
 from groupqueue.exceptions import DedupConflict
 from groupqueue.outbox.senders.commit import CommitSender
 from groupqueue.tasks import cancel, enqueue_many
@@ -38,7 +39,7 @@ BY_KEY = {"DEDUP_BY": "key"}
     ids=str,
 )
 def test_call_with_another_tasks_key_fails(
-    define: Define, settings: Any, options: Any, sender: str
+    define: Define, settings: Any, caplog: Log, options: Any, sender: str
 ) -> None:
     configure_queues(settings, **options)
     jobs = define_steps(define, KEY, KEY)
@@ -65,6 +66,8 @@ def test_call_with_another_tasks_key_fails(
     result.refresh()
     assert (result.status, result.errors[-1].exception_class) == ("FAILED", DedupConflict)
     assert jobs.charge.get_result(result.id).args == [1]
+    assert read_warnings(caplog) == (["task_key_shared"] if options else [])
+    assert ("[key-shared]" if options else "[outbox-refused]") in run_cli("doctor").stdout
     assert jobs.calls == ["ship"]
 
 
@@ -106,6 +109,7 @@ def test_repeat_of_the_same_step_is_a_duplicate(
         ids.add(jobs.charge.enqueue().id)
 
     assert len(ids) == 1
+    assert "key-shared" not in run_cli("doctor").stdout
     assert not (run_queues())
     assert not (read_warnings(caplog))
 
@@ -127,6 +131,30 @@ def test_one_event_for_five_groups(
     result = run_until_empty()
 
     assert (result.processed, result.failed, read_warnings(caplog)) == expected
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize(
+    ("change", "count"),
+    [
+        ({"payload": 2}, 0),
+        ({"topic": "logged"}, 1),
+        ({"group": "order-2"}, 1),
+        ({"group": "order-2", "dedup_by": "key"}, 0),
+    ],
+)
+def test_message_with_another_steps_key(
+    settings: Any, caplog: Log, change: Any, count: int, *, is_async: bool
+) -> None:
+    configure_queues(settings, OUTBOX=False, DURABLE=False, **BY_KEY)
+    message: Any = {"topic": "paid", "payload": 1, "group": "order-1", "dedup_key": "e1"}
+    original_id = publish(**message)
+
+    message_id = (async_to_sync(apublish) if is_async else publish)(**message | change)
+
+    assert (message_id, type(message_id)) == (original_id, str)
+    assert read_warnings(caplog) == ["task_key_shared"] * count
+    assert run_cli("doctor").stdout.count("[key-shared]") == count
 
 
 def fail_and_expire(define: Define, client: redis.Redis, error: Exception, **options: Any) -> Any:

@@ -11,10 +11,11 @@ import pytest
 from django.core.signals import request_started
 from django.utils import timezone
 
-from groupqueue import Snooze, get_queue
+from groupqueue import Outgoing, Snooze, get_queue, handler, publish
 from groupqueue.management.blocked_work import QueueWatcher
-from groupqueue.registry import tasks as task_registry
-from groupqueue.tasks import cancel, enqueue_many, enqueue_warnings
+from groupqueue.publishing import validate_message
+from groupqueue.registry import step_warnings
+from groupqueue.tasks import cancel, enqueue_many
 from groupqueue.testing import capture_published
 from tests.configuration import configure_queues, configure_tasks
 from tests.markdown import DOCS, blocks
@@ -33,6 +34,12 @@ def get_order(number: Any = 1, event_id: Any = None) -> str:
     return f"order-{number}"
 
 
+class Order:
+    @classmethod
+    def get_group(cls, number: int = 1, event_id: Any = None) -> str:
+        return get_order(number)
+
+
 def in_hours(hours: float) -> datetime.datetime:
     return timezone.now() + datetime.timedelta(hours=hours)
 
@@ -49,6 +56,7 @@ def run_example(page: str) -> dict[str, Any]:
         ({}, MAIL, "W021"),
         ({}, MAIL | {"group": "order-{event_id!s}"}, "W021"),
         ({"group": get_order}, MAIL | {"group": get_order}, "W021"),
+        ({"group": Order.get_group}, MAIL | {"group": Order.get_group}, "W021"),
         ({"group": "{number}"}, MAIL | {"group": "{number}"}, "W021"),
         ({"group": "{number}"}, MAIL | {"group": "{event_id}"}, None),
         ({}, MAIL | {"group": "mail-{number}"}, None),
@@ -180,8 +188,8 @@ def test_text_in_using_stays_text(define: Define, caplog: Log, name: str, count:
 def test_names_neither_flood_the_log_nor_fill_memory(
     define: Define, caplog: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(enqueue_warnings, "MAX_GROUPS", 5)
-    monkeypatch.setattr(enqueue_warnings, "MAX_PASSABLE_CALLS", 5)
+    monkeypatch.setattr(step_warnings, "MAX_GROUPS", 5)
+    monkeypatch.setattr(step_warnings, "MAX_PASSABLE_STEPS", 5)
     jobs = define_steps(define)
     with capture_published():
         for step in (jobs.charge.using(run_after=in_hours(1)), jobs.ship.using(**MAIL)):
@@ -194,7 +202,7 @@ def test_names_neither_flood_the_log_nor_fill_memory(
         "task_may_be_passed",
     ]
     assert "secret" not in caplog.text
-    assert len(enqueue_warnings._first_calls) == len(enqueue_warnings._passable_calls.get()) == 5
+    assert len(step_warnings._first_steps) == len(step_warnings._passable_steps.get()) == 5
 
 
 @pytest.mark.parametrize(("first", "second", "count"), [(2, 1, 1), (1, 2, 0), (-1, -2, 0)])
@@ -261,11 +269,7 @@ def test_manuals_filter_silences_one_task(
 
 
 def deploy(define: Define, group: str) -> Any:
-    """Declare the steps again, like a process that starts after all calls were enqueued."""
-    jobs = define_steps(define, {"group": group}, {"group": group})
-    for path, declared in task_registry._own.items():
-        task_registry._own[path] = declared._replace(declared_ms=float("inf"))
-    return jobs
+    return define_steps(define, {"group": group}, {"group": group})
 
 
 @pytest.mark.parametrize(
@@ -282,7 +286,8 @@ def test_deploy_changes_the_group(
 ) -> None:
     jobs = define_steps(define, {"group": old})
     enqueue_many(jobs.charge, [(1,), (2,)])
-    jobs.ship.using(group="chosen").enqueue()
+    for group in ("chosen", lambda: "computed", lambda: None):
+        jobs.ship.using(group=group).enqueue()
     deploy(define, new)
 
     assert not run_queues()
@@ -381,3 +386,67 @@ def test_request_that_timed_out_is_repeated_with_the_same_key(define: Define) ->
     run_queues(advance=True)
 
     assert jobs.calls == [result.id, result.id]
+
+
+def test_group_function_in_using_is_not_content(define: Define) -> None:
+    charge = define_steps(define, KEY).charge
+    charge.enqueue()
+    charge.using(group=get_order).enqueue()
+
+    assert not run_queues()
+
+
+def test_coalescing_task_can_enqueue_itself(define: Define, caplog: Log) -> None:
+    jobs = define("""
+        @task(group="index", coalesce=True)
+        def refresh():
+            calls.append("refresh")
+            if len(calls) == 1:
+                refresh.enqueue()
+    """)
+    jobs.refresh.enqueue()
+    run_queues()
+
+    assert len(jobs.calls) == 2
+    assert not read_warnings(caplog)
+
+
+@pytest.mark.parametrize(
+    ("options", "warnings"),
+    [
+        ({"delay": 600}, ["task_may_be_passed"]),
+        ({"delay": 0}, []),
+        ({"delay": 600, "hold": True}, []),
+        ({"delay": 600, "width": 2}, []),
+        ({"expires_in": 600}, ["task_may_be_passed"]),
+        ({"expires_in": 600, "topic": "optional"}, []),
+        ({"queue": "mail"}, ["task_queues_differ"]),
+        ({"group": "order-None"}, ["task_name_has_none"]),
+        ({"dedup_key": "paid-None"}, ["task_name_has_none"]),
+        ({"group": "tag-None", "payload": {"tag": "None"}}, []),
+    ],
+)
+def test_message_before_a_task(define: Define, caplog: Log, options: Any, warnings: Any) -> None:
+    handler("optional", on_exhausted="dead_letter")(lambda delivery: None)
+    jobs = define_steps(define)
+
+    publish(**{"topic": "paid", "payload": {}, "group": "order-1"} | options)
+    jobs.ship.enqueue()
+
+    assert read_warnings(caplog) == warnings
+
+
+def test_validated_message_is_not_a_step(define: Define, caplog: Log) -> None:
+    jobs = define_steps(define)
+    validate_message(Outgoing("remind", {}, group="order-1", delay=600))
+    jobs.ship.enqueue()
+
+    assert not read_warnings(caplog)
+
+
+def test_topics_cannot_flood_the_log(caplog: Log) -> None:
+    with capture_published():
+        for number in range(step_warnings.MAX_CAUSES + 1):
+            publish(f"topic{number}", {}, group="order-None")
+
+    assert len(read_warnings(caplog)) == step_warnings.MAX_CAUSES

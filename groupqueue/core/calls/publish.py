@@ -34,11 +34,11 @@ Duplicates = dict[int, str]
 
 
 class OtherTaskId(str):
-    """A value of `Duplicates` whose message is a call of another task than the duplicate."""
+    """A value of `Duplicates` whose message has another task or topic than the duplicate."""
 
 
 class OtherGroupId(str):
-    """A value of `Duplicates` whose message is a call of the same task, but in another group."""
+    """A value of `Duplicates` whose message has the same task or topic, but another group."""
 
 
 _ID_CLASSES = {"task": OtherTaskId, "group": OtherGroupId}

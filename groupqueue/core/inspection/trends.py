@@ -203,11 +203,13 @@ def read_counts(
     return _build_trend(list(replies.values())).minutes
 
 
-def count_expired(shards: Shards, minutes: int, skipped: SkippedShards | None = None) -> Flow[int]:
-    """Count the messages that have expired in the last minutes."""
+def sum_counter(
+    shards: Shards, name: str, minutes: int, skipped: SkippedShards | None = None
+) -> Flow[int]:
+    """Return how much a counter has increased in the last minutes."""
     replies = yield from _read_all_shards(shards, minutes, skipped, read_topics=False)
     rows = (_decode_row(row) for reply in replies.values() for row in reply.rows)
-    return sum(row.counters.get("expired", 0) for row in rows)
+    return sum(row.counters.get(name, 0) for row in rows)
 
 
 def read_topic_minutes(prefix: str, name: str, minutes: int) -> Flow[dict[int, str]]:

@@ -4,8 +4,8 @@
 -- a group's concurrency limit. To *stage* messages is to collect them by group for `append`. To *promote* a scheduled
 -- message is to append it to its group once it is due.
 --
--- A task that is deduplicated by key alone has "-<task>-<group>-<1 if it keeps a result, or 0>" after its digest, with
--- checksums for the names. It is *displaced* if its original is a call of another task.
+-- With DEDUP_BY "key", a digest ends in "-<task or topic>-<group>-<1 if it keeps a result, or 0>", with checksums for
+-- the names. A call is *displaced* if its original isn't a call of the same task.
 
 --@define parse_messages
 -- Return the messages of a call, and the argument that follows them, if any. Some values are packed, because hosted
@@ -192,6 +192,8 @@ end
 --@define link_duplicates
 -- Link the ids of duplicate tasks to their originals, so that an id that `enqueue()` has already returned leads to
 -- the original's result. `duplicates` is {message index from 0, original id, …}.
+-- Also count the duplicates whose original has another task, topic or group.
+--@include increment_stat
 --@include try_read
 --@lazy find_kept_group
 --@lazy link_tasks
@@ -213,9 +215,11 @@ end
 
 local function link_duplicates(shard, messages, duplicates)
   local links = {}
+  local collisions = 0
   for offset = 1, #duplicates, 2 do
     local message = messages[duplicates[offset] + 1]
     local original_id, difference = string.match(duplicates[offset + 1], "^(%S*) ?(.*)$")
+    if difference ~= "" then collisions = collisions + 1 end
     local needs_own_result = difference == "task" and string.sub(message.digest, -1) == "1"
     if message.needs_link or needs_own_result then
       local group = find_original_group(shard, message, original_id)
@@ -228,6 +232,7 @@ local function link_duplicates(shard, messages, duplicates)
     end
   end
   if #links > 0 then link_tasks(shard, links) end
+  increment_stat(shard, "collisions", collisions)
 end
 
 --@define prepare_shard

@@ -22,7 +22,11 @@ from groupqueue.reports.problems.reading import is_out_of_memory, read_evidence,
 from groupqueue.reports.problems.rules.controls import check_controls
 from groupqueue.reports.problems.rules.delays import check_delays
 from groupqueue.reports.problems.rules.eviction import check_eviction
-from groupqueue.reports.problems.rules.failures import check_failures, check_undeliverable
+from groupqueue.reports.problems.rules.failures import (
+    check_failures,
+    check_shared_keys,
+    check_undeliverable,
+)
 from groupqueue.reports.problems.rules.outbox import (
     advise_on_sending,
     check_missing,
@@ -63,6 +67,7 @@ def find_problems(
         problems += check_undeliverable(evidence)
         problems += check_controls(queue.name, snapshot)
         problems += check_failures(evidence)
+        problems += check_shared_keys(evidence)
         problems += check_schedules(evidence)
         problems += check_delays(evidence)
         problems += check_slow_failures(evidence)

@@ -69,6 +69,8 @@ class Evidence:
     """How many messages have expired in the last hour, whether or not they had failed."""
     expired_failures: Sequence[ExpiredFailure]
     """Of those that had failed, the latest of each topic or task."""
+    collision_count: int
+    """How many messages were dropped in the last hour for another step's dedup key."""
     outcomes: Mapping[str, Outcomes]
     """The outcomes of the topics and tasks that have failures, but no recent success."""
     dead_letters: Sequence[DeadLetter]

@@ -20,10 +20,10 @@ from groupqueue.core.inspection.snapshot import Snapshot
 from groupqueue.core.inspection.trends import (
     Minute,
     TopicLoad,
-    count_expired,
     read_counts,
     read_topic_loads,
     read_topic_minutes,
+    sum_counter,
 )
 from groupqueue.core.messages import from_epoch_ms
 from groupqueue.core.periodic_schedules import ScheduleStatus
@@ -79,7 +79,7 @@ def read_evidence(queue: PartialQueue, snapshot: Snapshot) -> Evidence:
     names.update(late.name for late in work.groups)
     names.update(message.name for message in work.failing)
     names.update(expiry.name for expiry in work.expiries)
-    expired_count = _count_expired(queue, snapshot)
+    expired_count = _count_last_hour(queue, snapshot, "expired")
     expired_failures = []
     if expired_count:
         expired_failures = queue.run(read_expired_failures(queue.shards, queue.skipped))
@@ -101,6 +101,7 @@ def read_evidence(queue: PartialQueue, snapshot: Snapshot) -> Evidence:
         expiries=work.expiries,
         expired_count=expired_count,
         expired_failures=expired_failures,
+        collision_count=_count_last_hour(queue, snapshot, "collisions"),
         outcomes=outcomes,
         dead_letters=_read_dead_letters(queue, snapshot),
     )
@@ -179,10 +180,10 @@ def _read_late_work(queue: PartialQueue, snapshot: Snapshot) -> LateWork:
     )
 
 
-def _count_expired(queue: PartialQueue, snapshot: Snapshot) -> int:
-    if not snapshot.counters.get("expired"):
+def _count_last_hour(queue: PartialQueue, snapshot: Snapshot, counter: str) -> int:
+    if not snapshot.counters.get(counter):
         return 0
-    return queue.run(count_expired(queue.shards, minutes=60, skipped=queue.skipped))
+    return queue.run(sum_counter(queue.shards, counter, minutes=60, skipped=queue.skipped))
 
 
 def _read_overdue(queue: PartialQueue, snapshot: Snapshot) -> list[Wait]:

@@ -83,7 +83,7 @@ def _resolve(base: Handler[Any], delivery: Delivery) -> Handler[Any]:
             _variants[key] = variant
         if _checked_calls[path] < MAX_CHECKED_CALLS:
             _checked_calls[path] += 1
-            warn_if_group_changed(path, payload, delivery.lease.published_ms)
+            warn_if_group_changed(path, payload)
     except Exception as error:
         return _build_failing_variant(base, payload, error)
     return variant.handler

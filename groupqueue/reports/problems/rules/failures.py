@@ -57,6 +57,21 @@ def check_failures(evidence: Evidence) -> Iterator[Problem]:
     yield from _check_recent_failures(evidence, ignored=reported)
 
 
+def check_shared_keys(evidence: Evidence) -> Iterator[Problem]:
+    """Report messages that were dropped as duplicates of another step."""
+    if not evidence.collision_count:
+        return
+    text = _(
+        "messages dropped in the last hour because another task, topic or group had their dedup"
+        " key: %s"
+    )
+    hint = _(
+        "Their groups continued without them. To see which tasks or topics, search the logs for"
+        " “has used its dedup_key”. Give each task and group its own keys, and enqueue them again."
+    )
+    yield Problem("key-shared", "warning", text % format_count(evidence.collision_count), hint)
+
+
 def _check_halted(evidence: Evidence) -> Iterator[Problem]:
     if evidence.snapshot.halted:
         text = _("halted groups: %s") % format_count(evidence.snapshot.halted)
