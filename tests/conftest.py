@@ -26,6 +26,7 @@ from django.db import connections
 from django.dispatch import Signal
 
 from groupqueue import conf, registry, signals
+from groupqueue.registry import step_warnings
 from groupqueue.transport import redaction
 from groupqueue.worker import tasks as worker_tasks
 from support.servers import (
@@ -221,6 +222,12 @@ def _restore_settings_module() -> Iterator[None]:
     previous = os.environ["DJANGO_SETTINGS_MODULE"]
     yield
     os.environ["DJANGO_SETTINGS_MODULE"] = previous
+
+
+@pytest.fixture(autouse=True)
+def _forget_steps() -> None:
+    """Keep the messages of other tests from causing warnings about this test's steps."""
+    step_warnings._reset()
 
 
 @pytest.fixture(autouse=True)

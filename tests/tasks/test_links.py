@@ -182,7 +182,7 @@ def test_key_that_an_earlier_release_stored_with_the_due_time_matches(
     configure(1, OUTBOX=sender != "publisher")
     run_after = timezone.now() + datetime.timedelta(hours=1)
     task = shop.charge.using(dedup_key="key", run_after=run_after)
-    with mock.patch.object(encoding, "_without_run_after", lambda message: message.payload):
+    with mock.patch.object(encoding, "_get_compared_payload", lambda message: message.payload):
         task.enqueue(17)
 
     if sender == "relay":

@@ -16,7 +16,8 @@ from groupqueue.management.blocked_work import QueueWatcher
 from groupqueue.publishing import validate_message
 from groupqueue.registry import step_warnings
 from groupqueue.tasks import cancel, enqueue_many
-from groupqueue.testing import capture_published
+from groupqueue.tasks.rerunning import enqueue_again
+from groupqueue.testing import capture_published, simulated_commits
 from tests.configuration import configure_queues, configure_tasks
 from tests.markdown import DOCS, blocks
 from tests.tasks.conftest import Define
@@ -394,6 +395,18 @@ def test_group_function_in_using_is_not_content(define: Define) -> None:
     charge.using(group=get_order).enqueue()
 
     assert not run_queues()
+
+
+def test_running_a_call_again_keeps_its_own_group(define: Define, caplog: Log) -> None:
+    jobs = define_steps(define)
+    jobs.ship.using(group=lambda: "own").enqueue()
+    simulated_commits.send_pending()
+    [original] = get_queue().peek("own").messages
+    enqueue_again("default", original, "own", "again")
+    run_queues()
+
+    assert jobs.calls == ["ship", "ship"]
+    assert not read_warnings(caplog)
 
 
 def test_coalescing_task_can_enqueue_itself(define: Define, caplog: Log) -> None:
