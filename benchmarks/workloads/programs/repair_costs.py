@@ -42,8 +42,8 @@ def measure() -> None:
 
 def _enqueue(task: Any) -> None:
     with transaction.atomic():
-        for order in range(TASKS):
-            task.enqueue(order)
+        for number in range(TASKS):
+            task.enqueue(number // 2)  # The second call is set aside behind the first.
 
 
 def _run_command(*arguments: str) -> None:
