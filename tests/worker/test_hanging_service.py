@@ -10,6 +10,7 @@ import pytest
 
 from support.servers import wait_until
 from tests.promises.old_releases import old_code  # noqa: F401 - a fixture
+from tests.worker.databases import PostgreSQL, requires_postgresql
 from tests.worker.developer_site import Site
 
 ORDERS = 16
@@ -57,6 +58,30 @@ def ship(number): record(f"shipped {number}")
 
 @task
 def mail(): record("mail 0")
+"""
+ONCE_TASK = """
+from django.db import connection
+
+@task(group="order-{number}", once=True, **RETRIED)
+def book(number):
+    connection.cursor().execute("INSERT INTO notes DEFAULT VALUES")
+    request(number)
+"""
+TIMEOUT_TASK = """
+IS_FIRST_PROCESS = not EVENTS.read_text()
+
+@task(group="order-{number}", timeout=1 if IS_FIRST_PROCESS else 600, **RETRIED)
+def hang(number):
+    if IS_FIRST_PROCESS:
+        record(f"first {number}")
+        time.sleep(600)
+    request(number)
+"""
+FIXED_RESTS = """
+from groupqueue.worker.dispatch import retry_share, shard_rotation
+
+retry_share.MIN_REST_SECONDS = 3600
+shard_rotation.BUSY_POLL_SECONDS = 0.1  # Every shard is polled after even the shortest attempt.
 """
 HANDLERS = """
 from groupqueue import handler
@@ -136,8 +161,7 @@ def test_retries_leave_threads_free_and_then_drain_on_all(shop, call, shards):
 
 def test_single_thread_runs_new_tasks_after_one_attempt(shop):
     shop.site.append("mysite/settings.py", 'GROUPQUEUE["default"]["SHARDS"] = 3')
-    rest = "from groupqueue.worker.dispatch import retry_share; retry_share.MIN_REST_SECONDS = 3600"
-    shop.site.append("shop/tasks.py", rest)
+    shop.site.append("shop/tasks.py", FIXED_RESTS)
     shop.order(count=5)
     worker = shop.site.start("--processes=1")
     shop.wait_for("retry", 1)
@@ -157,10 +181,56 @@ def test_single_thread_runs_new_tasks_after_one_attempt(shop):
 
     # A shutdown doesn't wait for the line, and the next worker finds it.
     worker.request_stop()
+    worker.wait_for_logged("is stopping")
     shop.answer("ok", 5)
     assert worker.wait() == 0
+    assert shop.count("charged") == 1
     shop.site.burst()
     assert shop.count("shipped") == 5
+
+
+@pytest.fixture
+def database():
+    database = PostgreSQL()
+    yield database
+    database.drop()
+
+
+@requires_postgresql
+@pytest.mark.long
+def test_once_calls_take_turns_and_commit_once(database, shop):
+    shop.site.append("mysite/settings.py", f'DATABASES["default"] = {database.settings()!r}')
+    shop.site.project.run("django-admin migrate")
+    shop.site.append("shop/tasks.py", ONCE_TASK)
+    shop.order("book.enqueue(n)", count=6)
+    worker = shop.site.start("--processes=1", "--concurrency=4", "--burst")
+    shop.wait_for("first", 6)
+    shop.wait_for("retry", 2)
+    shop.answer("timeout")
+    shop.wait_for("retry", 3)
+
+    shop.site.call("mail.enqueue()")
+    shop.wait_for("mail", 1)
+    assert (shop.count("retry"), database.count_notes()) == (3, 0)
+
+    shop.answer("ok", 6)
+    assert worker.wait() == 0
+    assert shop.count("shipped") == database.count_notes() == 6
+
+
+@pytest.mark.long
+def test_retries_take_turns_after_a_timeout_has_ended_their_process(shop):
+    shop.site.append("shop/tasks.py", TIMEOUT_TASK)
+    shop.order("hang.enqueue(n)", count=4)
+    shop.site.start("--processes=1", "--concurrency=4")
+    shop.wait_for("retry", 2)
+
+    shop.site.call("mail.enqueue()")
+    shop.wait_for("mail", 1)
+    assert shop.count("retry") == 2
+
+    shop.answer("ok", 4)
+    shop.wait_for("shipped", 4)
 
 
 @pytest.mark.long
@@ -184,6 +254,7 @@ task_finished.connect(check)
     shop.wait_for("retry", 7)
 
     worker.request_stop()
+    worker.wait_for_logged("is stopping")
     shop.answer("ok", 2)
     shop.wait_for("shipped", 2)
     shop.wait_for("checked", 2)

@@ -17,6 +17,8 @@
 --@include get_parent_group
 --@include wake_worker
 --@include each_pair
+--@include read_waiting_retry
+--@include join_line
 local group = ARGV[1]
 local tier = ARGV[2]
 local cursor = ARGV[3]
@@ -41,6 +43,8 @@ local function move(name)
   local due = redis.call("ZSCORE", prefix .. ":ready:" .. previous, name)
   redis.call("ZREM", prefix .. ":ready:" .. previous, name)
   redis.call("ZADD", prefix .. ":ready:" .. tier, due or format_int(shard.now_ms), name)
+  local retry = read_waiting_retry(shard, name, tier)
+  if retry then join_line(shard, tier, name, retry) end -- Each tier has its own line.
   increment(prefix .. ":backlog", previous, format_int(-depth))
   increment(prefix .. ":backlog", tier, format_int(depth))
 end

@@ -15,6 +15,7 @@
 --   release                 `release_kind`, and the fields in angle brackets below
 -- release_kind  value                     effect
 --   delay       "<delay_ms>"              park the group
+--   delay       "<delay_ms> slow"         the same after a timeout that has ended its process; sets `is_slow`
 --   error       "<delay_ms>"              the same, and store the settlement's error
 --   unhandled   "<delay_ms> <topic>"      the same as `error`, and wait for a worker that has the topic's handler
 --   snooze      "<delay_ms> snooze"       park it, and record when its head was first snoozed
@@ -39,7 +40,10 @@ local function parse_release(settlement, note)
     settlement.topic = note
     return "unhandled"
   end
-  if note == "" then return "delay" end
+  if note == "" or note == "slow" then
+    settlement.is_slow = note == "slow"
+    return "delay"
+  end
   if note == "snooze" or note == "quarantine" or note == "split" then return note end
   if note == "cancel" or note == "cancel failed" then
     settlement.has_stopped = note == "cancel"

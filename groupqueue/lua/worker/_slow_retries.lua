@@ -196,24 +196,29 @@ end
 
 --@define has_slot_for_retry
 -- Return whether a retry may take a slot of its concurrent group. Retries leave half of the slots to other messages.
--- A single slot can't be divided, so it's left to them for a while after each retry that fails.
+-- A single slot or a rate limit can't be divided, so it's left to them for a while after each retry that fails.
 --@include try_read
+--@include get_rate
 --@include get_width
 --@include get_subgroups
 --@include get_retried_ms
 local SLOT_REST_MS = 10000
+local REST_INTERVALS = 2 -- So that even a slow rate allows another message during the rest.
 
-local function has_slot_for_retry(shard, retries, subgroup, parent)
+local function has_slot_for_retry(shard, request, subgroup, parent)
   local width = get_width(shard, parent) or 1
   local in_flight = get_subgroups(shard, parent, SLOT_IN_FLIGHT)
   for _, other in ipairs(in_flight) do
     if other == subgroup then return true end -- It has kept its slot; see acquire_slot.
   end
   if #in_flight >= width or redis.call("HEXISTS", shard.prefix .. ":paused", parent) == 1 then return false end
-  if retries.is_unlimited then return true end
-  if width == 1 then
+  if request.retries.is_unlimited then return true end
+  local rate = get_rate(shard, parent, request.group_rate)
+  if width == 1 or rate then
+    local rest_ms = math.max(SLOT_REST_MS, rate and REST_INTERVALS * rate.interval_us / 1000 or 0)
+    local is_resting = math.abs(shard.now - get_retried_ms(shard, "/" .. parent)) <= rest_ms
     local has_other_messages = (try_read("LLEN", shard.prefix .. ":q:" .. parent) or 0) > 0
-    return not has_other_messages or math.abs(shard.now - get_retried_ms(shard, "/" .. parent)) > SLOT_REST_MS
+    if is_resting and has_other_messages then return false end
   end
   if #in_flight == 0 then return true end
   local retrying = 0
@@ -261,7 +266,8 @@ end
 --@include join_line
 
 -- Return the first `count` groups of a tier's line that can start, and remove the other entries on the way.
-local function read_line(shard, retries, tier, count)
+local function read_line(shard, request, tier, count)
+  local retries = request.retries
   local key = shard.prefix .. ":retries:" .. tier
   local groups = {}
   if count == 0 or not try_read("ZCARD", key) then return groups end
@@ -270,7 +276,7 @@ local function read_line(shard, retries, tier, count)
     if not group then break end
     local record = read_waiting_retry(shard, group, tier)
     local parent = get_parent_group(group)
-    local lacks_slot = record and parent and not has_slot_for_retry(shard, retries, group, parent)
+    local lacks_slot = record and parent and not has_slot_for_retry(shard, request, group, parent)
     if lacks_slot then join_line(shard, "/" .. parent, group, record) end
     if lacks_slot or not record then
       redis.call("ZREM", key, group)
@@ -290,7 +296,7 @@ local function read_candidates_with_retries(shard, request, tier)
   -- A rate limit is scarcer than threads, so each retry that fails sends the line behind the groups that are due.
   local earliest_ms = request.has_queue_rate and get_retried_ms(shard, tier) or 0
   local index = 1
-  for _, group in ipairs(read_line(shard, retries, tier, math.min(retries.turns, count))) do
+  for _, group in ipairs(read_line(shard, request, tier, math.min(retries.turns, count))) do
     local due_ms = math.min(math.max(retries.offered[group].since_ms, earliest_ms), shard.now_ms)
     while candidates[index] and tonumber(candidates[index + 1]) < due_ms do index = index + 2 end
     table.insert(candidates, index, group)
@@ -311,7 +317,7 @@ local function lease_retry(shard, request, group, tier, lease)
   local record = retries.offered[group]
   local parent = get_parent_group(group)
   -- Earlier picks may have taken the last turn or slot.
-  if retries.turns == 0 or (parent and not has_slot_for_retry(shard, retries, group, parent)) then return nil end
+  if retries.turns == 0 or (parent and not has_slot_for_retry(shard, request, group, parent)) then return nil end
 
   retries.offered[group] = nil
   redis.call("ZREM", shard.prefix .. ":retries:" .. tier, group)

@@ -259,6 +259,7 @@ class Quarantine:
         if result.retry_seconds is not None:
             # The earlier delivery already counts as a crash, so only apply the delay.
             settlement = Settlement.release(lease, result.retry_seconds)
+            settlement = settlement._replace(note=Note.SLOW.value)
         self._table.resolve(owned, settlement, error)
 
     def _exhaust(self, owned: OwnedLease, handler: Handler[Any] | None) -> None:

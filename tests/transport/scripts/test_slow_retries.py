@@ -144,6 +144,30 @@ def test_retries_leave_half_of_the_slots_until_they_succeed(shard):
     assert len(shard.fetch(*acks, groups=10, turns=UNLIMITED_TURNS)) == 4
 
 
+@pytest.mark.parametrize(("width", "rate"), [(1, None), (4, "1/h")])
+@pytest.mark.parametrize(("failed_hours_ago", "failures"), [(0, 0), (3, 1)])
+def test_other_calls_go_first_if_a_limit_cannot_be_divided(
+    shard, width, rate, failed_hours_ago, failures
+):
+    shard.add_retries("hooks", "hooks", width=4)
+    shard.fail(*shard.fetch(groups=1, turns=1), delay=3600)
+    publish("charge", {}, group="hooks", width=width)
+    seconds, _ = shard.client.time()
+    failed_ms = seconds * 1000 - failed_hours_ago * HOUR_MS
+    assert shard.client.set(shard.key("retried:/hooks"), failed_ms, xx=True, keepttl=True)
+
+    [lease] = shard.fetch(groups=1, turns=1, rates=Rates(None, rate and parse_rate(rate)))
+    assert lease.failures == failures
+
+
+def test_retry_keeps_waiting_for_a_turn_in_its_new_tier(shard):
+    shard.add_retries("order")
+    shard.queue.set_tier("order", 4)
+
+    assert shard.claim() == []
+    assert shard.claim(turns=1) == ["order"]
+
+
 def test_retry_now_needs_no_turn(shard):
     shard.add_retries("a", "b")
     shard.queue.retry("b")
