@@ -202,7 +202,7 @@ def describe_state(view: GroupView) -> str:
     wait = "postponed, for example to collect a batch or because the handler raised Snooze"
     if view._awaits_turn:
         wait = (
-            "its retry is due and waiting for a turn: the last attempt failed slowly, and such"
+            "its retry is due and waiting for a turn: an attempt has failed slowly, and such"
             " retries only get a share of the workers' threads"
         )
     elif view.failures:

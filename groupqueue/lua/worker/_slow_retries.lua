@@ -2,7 +2,8 @@
 --
 -- Workers say which failures were slow, and how many turns each fetch offers; see worker/dispatch/retry_share.py. When
 -- such a retry is due, a claim parks its group and adds it to a line, which clears the way for the groups behind it.
---   slow            group → its record, for as long as its head's last attempt is a slow failure
+--   slow            group → its record, from its head's first slow failure on. A quick failure doesn't end it, because
+--                   an overloaded service refuses some calls and leaves others hanging
 --   retries:<line>  group → its rank; see join_line
 --   retried:<line>  when a retry from that line last failed slowly
 -- Each tier has a line, "<tier>". Each concurrent group has another, "/<group>", for the retries that lack a slot.
@@ -11,9 +12,8 @@
 -- script can take the group out of the line by rescheduling it. That score is at most a minute away, so the retry also
 -- runs if the keys are lost, or if only workers of an earlier release remain.
 --
--- A record is "<id> <failures> <first_ms> <waited_ms> <since_ms> <parked_ms>":
+-- A record is "<id> <first_ms> <waited_ms> <since_ms> <parked_ms>":
 --   id         the head
---   failures   its failure count. A quick failure changes that count, and so ends the record without a write
 --   first_ms   the time of its first slow failure
 --   waited_ms  how long it has waited for its earlier turns
 --   since_ms   when its current wait began, or 0
@@ -28,15 +28,13 @@
 --@include try_read
 local function read_slow_record(shard, group)
   local stored = try_read("HMGET", shard.prefix .. ":slow", group) or {}
-  local id, failures, first_ms, waited_ms, since_ms, parked_ms =
-    string.match(stored[1] or "", "^(%x+) (%d+) (%d+) (%d+) (%d+) (%d+)$")
+  local id, first_ms, waited_ms, since_ms, parked_ms =
+    string.match(stored[1] or "", "^(%x+) (%d+) (%d+) (%d+) (%d+)$")
   if not id then return nil end
-  local counted = try_read("HMGET", shard.prefix .. ":failures", group) or {}
-  if failures ~= string.match(counted[1] or "0", "^%d+") then return nil end
   local head = try_read("LINDEX", shard.prefix .. ":q:" .. group, "0") or ""
   if string.sub(head, 1, ID_LENGTH) ~= id then return nil end
   return {
-    id = id, failures = failures, first_ms = tonumber(first_ms), waited_ms = tonumber(waited_ms),
+    id = id, first_ms = tonumber(first_ms), waited_ms = tonumber(waited_ms),
     since_ms = tonumber(since_ms), parked_ms = tonumber(parked_ms),
     expires_ms = tonumber(string.sub(head, EXPIRES_START, HEADER_LENGTH)) or 0,
   }
@@ -45,7 +43,7 @@ end
 --@define write_slow_record
 --@include format_int
 local function write_slow_record(shard, group, record)
-  local fields = { record.id, record.failures, format_int(record.first_ms), format_int(record.waited_ms),
+  local fields = { record.id, format_int(record.first_ms), format_int(record.waited_ms),
     format_int(record.since_ms), format_int(record.parked_ms) }
   redis.pcall("HSET", shard.prefix .. ":slow", group, table.concat(fields, " "))
   redis.call("EXPIRE", shard.prefix .. ":slow", SLOW_TTL_SECONDS)
@@ -69,9 +67,7 @@ local function forget_slow_failure(shard, group)
 end
 
 --@define record_slow_failure
--- Make the next attempt of a settlement's head wait for a turn. Call this before the failure is counted.
---@include format_int
---@include get_failure_count
+-- Make the further attempts of a settlement's head wait for a turn.
 --@include format_score
 --@include get_parent_group
 --@include read_slow_record
@@ -88,8 +84,6 @@ local function record_slow_failure(shard, settlement)
     local id = string.sub(redis.call("LINDEX", settlement.list, "0") or "", 1, ID_LENGTH)
     record = { id = id, first_ms = shard.now_ms, waited_ms = 0, since_ms = 0, parked_ms = 0 }
   end
-  local new_failures = settlement.outcome == "retry" and 1 or 0 -- A timeout counts as a crash instead.
-  record.failures = format_int(tonumber(get_failure_count(shard, group)) + new_failures)
   write_slow_record(shard, group, record)
 end
 

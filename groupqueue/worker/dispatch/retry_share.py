@@ -9,7 +9,7 @@ many tasks call the service, and first attempts are never held back.
   threads stay free.
 - After a retry has failed slowly again, its turn *rests* until no other work is due, or for a
   limited time. This is what protects a process that has a single thread.
-- Retries that don't fail slowly enlarge the share, until it has no limit. A slow failure resets it.
+- Retries that succeed enlarge the share, until it has no limit. A slow failure resets it.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class RetryShare:
         self._ended: deque[_EndedCall] = deque()
         """The results that the dispatcher hasn't applied yet."""
         self._successes = 0
-        """The number of turns that have ended since the last slow failure."""
+        """The number of retries that have succeeded since the last slow failure."""
         self._rests: list[float] = []
         """For each resting turn, the monotonic time at which it's available again."""
         self._waiting: dict[ShardClient, bool] = {}
@@ -62,7 +62,8 @@ class RetryShare:
         """Record how a call has ended. Return its result, which is marked if it failed slowly."""
         had_turn = call.leases[0].waited_ms > 0
         is_slow_failure = result.is_failure and result.seconds >= SLOW_FAILURE_SECONDS
-        if had_turn or is_slow_failure:
+        # A quick failure costs little, but doesn't show that the service is back.
+        if is_slow_failure or (had_turn and not result.is_failure):
             rest_until = time.monotonic() + max(MIN_REST_SECONDS, result.seconds)
             self._ended.append(_EndedCall(had_turn, is_slow_failure, rest_until))
         settlement = result.settlement

@@ -50,9 +50,9 @@ class Shard:
 
     def backdate(self, group: str, *, failing_ms: int = 0, waiting_ms: int = 0) -> None:
         """Move a retry's first failure and its due time into the past."""
-        message_id, failures, first_ms, *others = self.client.hget(self.key("slow"), group).split()
+        message_id, first_ms, *others = self.client.hget(self.key("slow"), group).split()
         due_ms = int(first_ms) - waiting_ms
-        record = b" ".join([message_id, failures, b"%d" % (due_ms - failing_ms), *others])
+        record = b" ".join([message_id, b"%d" % (due_ms - failing_ms), *others])
         self.client.hset(self.key("slow"), group, record)
         self.client.zadd(self.key("ready:0"), {group: due_ms})
 
@@ -94,11 +94,13 @@ def test_waiting_uses_no_attempt_and_keeps_the_order(shard):
     assert not shard.client.exists(shard.key("slow"), shard.key("retries:0"))
 
 
-def test_quick_failure_needs_no_turn(shard):
-    shard.add_retries("order")
-    shard.fail(*shard.fetch(groups=1, turns=1), note="")
+def test_quick_failure_only_needs_a_turn_after_a_slow_one(shard):
+    shard.add_retries("overloaded")
+    publish("charge", {}, group="refused")
+    shard.fail(*shard.fetch(groups=2, turns=1), note="")
 
-    assert shard.claim() == ["order"]
+    assert shard.claim() == ["refused"]
+    assert shard.claim(turns=1) == ["overloaded"]
 
 
 def test_recent_failure_passes_an_outage_for_a_limited_time(shard):

@@ -30,12 +30,12 @@ def claim(worker: LocalWorker, *, waited_ms: int):
     return owned
 
 
-def end_retry(worker: LocalWorker, share: RetryShare, *, fails: bool) -> None:
+def end_retry(worker: LocalWorker, share: RetryShare, *, fails: bool, seconds: float = 30) -> None:
     call = worker.start(claim(worker, waited_ms=1))
-    result = CallResult(call.deliveries, 30)
+    result = CallResult(call.deliveries, seconds)
     if fails:
         result = CallResult(
-            (), 30, AttemptOutcome.FAILED, Settlement.retry(call.leases[0].lease, 1)
+            (), seconds, AttemptOutcome.FAILED, Settlement.retry(call.leases[0].lease, 1)
         )
     worker.table.finish(call, share.record_result(call, result))
 
@@ -50,6 +50,15 @@ def test_rest_ends_although_other_work_never_does(monkeypatch):
     clock.now = 29
     assert share.offer_turns(worker.create_client()) == 0
     clock.now = 31
+    assert share.offer_turns(worker.create_client()) == 1
+
+
+def test_quick_failures_do_not_change_the_share():
+    worker = LocalWorker()
+    share = RetryShare(worker.table)
+    for _ in range(4):
+        end_retry(worker, share, fails=True, seconds=0)
+
     assert share.offer_turns(worker.create_client()) == 1
 
 
