@@ -20,8 +20,15 @@ local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "h
 local scheduled_ms = WAIT_INDEFINITELY
 if shard.size.scheduled > 0 then scheduled_ms = promote(shard) end
 -- With `preferred` at 0, no tier takes precedence and `threshold` is unused; see worker/_claim.lua.
-local leases, wait_ms = claim(shard, {
+local request = {
   worker = worker, visibility_ms = visibility_ms, max_groups = 1, batch = 1, queue_rate = "", group_rate = "",
   min_tier = min_tier, preferred = 0, threshold = -1,
-})
+}
+local leases, wait_ms = claim(shard, request)
+-- A worker may have parked due retries; see worker/_slow_retries.lua. Looking there last saves other claims a command.
+local is_nothing_due = #leases == 0 and wait_ms ~= 0
+if is_nothing_due and shard.size.errors > 0 then
+  request.turns = UNLIMITED_TURNS
+  leases, wait_ms = claim(shard, request)
+end
 return { leases, min_wait(wait_ms, scheduled_ms) }

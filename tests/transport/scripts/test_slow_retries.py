@@ -12,6 +12,7 @@ from groupqueue.core.calls.worker.lease_rows import decode_lease, decode_waited_
 from groupqueue.core.messages import Lease
 from groupqueue.core.rate_limits import Rates, parse_rate
 from groupqueue.core.settlements import Settlement
+from groupqueue.transport.connections import get_transport
 from groupqueue.worker.dispatch.retry_share import UNLIMITED_TURNS
 from support.servers import wait_until
 from tests.management.conftest import run_cli
@@ -209,6 +210,14 @@ def test_caller_without_a_share_claims_every_retry(shard):
     shard.add_retries("a", "b")
 
     assert shard.claim(turns=None) == ["a", "b"]
+
+
+def test_transport_claims_a_retry_that_a_worker_has_parked(shard):
+    shard.add_retries("order")
+    assert shard.claim() == []
+
+    lease = get_transport().claim("consumer", 60)
+    assert (lease.group, lease.failures) == ("order", 1)
 
 
 def test_waiting_retries_count_for_autoscaling(shard):
