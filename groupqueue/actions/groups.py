@@ -160,11 +160,8 @@ def purge(context: ActionContext, group: str, cutoff: str | None = None) -> Acti
         return make_result("changed", text, group=group, messages=0)
     if view and remaining:
         warning = _("Only the messages that you confirmed were deleted. Messages kept: %d.")
-        if view.state == "halted" or (view.failures and not view.token):
-            warning = _(
-                "The failed message was kept, because new ones have arrived that would run without"
-                " it. Messages kept: %d. To delete them too, try again."
-            )
+        if view.held_since and view.state != "halted":
+            warning += " " + _("The group is paused. Delete them too, or resume it to run them.")
         result = result.with_warning(warning % remaining)
     if backlog:
         result = _add_outbox_warnings(result, backlog)

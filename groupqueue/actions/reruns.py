@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
+from functools import partial
 
 from django.db import Error as DatabaseError
 from django.utils.translation import gettext as _
@@ -10,18 +12,22 @@ from django.utils.translation import gettext as _
 from groupqueue import conf
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
 from groupqueue.core.identifiers import new_id
+from groupqueue.core.inspection.dead_letter_errors import find_followers
 from groupqueue.core.inspection.dead_letters import DeadLetter, DeadLetterFilter
 from groupqueue.core.inspection.inactive_message_finder import Query, look_up
+from groupqueue.core.inspection.message_status import read_statuses
 from groupqueue.core.inspection.stored_messages import StoredMessage
 from groupqueue.exceptions import GroupQueueError, InvalidArgument
 from groupqueue.handlers import get_handler
 from groupqueue.queues import Queue
+from groupqueue.queues.unsent_messages import try_to_send
 from groupqueue.reports.message_details import MessageDetails, find_message
 from groupqueue.reports.message_details.base import has_expired
 
 log = logging.getLogger("groupqueue")
 
 MAX_CALLS = 10
+MAX_FOLLOWERS = 200
 
 
 def run_again(
@@ -44,8 +50,8 @@ def run_again(
     if not details.can_run_again:
         text = _("Message %(id)s is not a finished task.")
         return make_result("not a finished task", text, id=message_id)
-    letter = None if keeps_letter else _find_dead_letter(context.queue, details)
-    if letter and not has_expired(letter.message):
+    letter = _find_dead_letter(context.queue, details)
+    if letter and not keeps_letter and not has_expired(letter.message):
         if not context.queue.redrive(DeadLetterFilter(entries=[letter.entry])):
             return make_result("not found", _("The dead letter of %(id)s is gone."), id=message_id)
         text = _("Redrove the dead letter of %(task)s, %(id)s.")
@@ -53,15 +59,55 @@ def run_again(
     else:
         text = _("Enqueued %(task)s again as %(id)s.")
         dedup_key = f"run-again:{message_id}:{request_id or new_id()}"
-        call_id = _enqueue(context.queue.name, details.message, details.group, dedup_key)
-        if letter:
-            context.queue.drop(DeadLetterFilter(entries=[letter.entry]))
-            text += " " + _("Only redrive the steps that waited for it once it has succeeded.")
+        enqueue = partial(_enqueue, context.queue.name, details.message, details.group, dedup_key)
+        if letter and not keeps_letter:
+            call_id = _replace(context.queue, letter, enqueue)
+        else:
+            call_id = enqueue()
     result = make_result("ok", text, task=details.name, id=call_id, original_id=message_id)
-    if keeps_letter and details.dead_letter:
-        warning = _("Its dead letter remains. Run `drop %s`, or a redrive will repeat the task.")
-        result = result.with_warning(warning % details.dead_letter.entry)
+    if letter and context.queue.dead_letters(DeadLetterFilter(entries=[letter.entry])).letters:
+        warning = _(
+            "Its dead letter remains. Once the new call has succeeded, delete it with `drop %s`, so"
+            " that the task isn't repeated."
+        )
+        result = result.with_warning(warning % letter.entry)
     return context.record(result, message_id, count=1, groups=[details.group])
+
+
+def _replace(queue: Queue, letter: DeadLetter, enqueue: Callable[[], str]) -> str:
+    """Enqueue a new call for an expired dead letter, and move that letter's followers behind it.
+
+    If they can't be moved, the dead letter stays, because nothing else would hold them back.
+    """
+    group = letter.group
+    query = Query(group, limit=MAX_FOLLOWERS, sources=["dead"])
+    matches = queue.run(look_up(queue.shards, conf.get_config(queue.name).codec, None, query))
+    followers = find_followers([letter], matches.dead_letters)
+    entries = [follower.entry for follower in followers if not has_expired(follower.message)]
+    has_gaps = matches.incomplete or 0 < len(entries) < len(followers)
+    if has_gaps:
+        return enqueue()
+    # The new call mustn't fail before its followers have arrived.
+    owns_pause = bool(entries) and queue.pause(group, "its failed step is being run again")
+    try:
+        call_id = enqueue()
+        if entries:
+            if not _send(queue, group, call_id):
+                return call_id
+            queue.redrive(DeadLetterFilter(entries=entries), to_tail=True)
+        queue.drop(DeadLetterFilter(entries=[letter.entry]))
+        return call_id
+    finally:
+        if owns_pause:
+            queue.resume(group)
+
+
+def _send(queue: Queue, group: str, call_id: str) -> bool:
+    """Try to send a call, and return whether it's in its group. An open transaction delays it."""
+    try_to_send(queue.name, call_id)
+    read = partial(read_statuses, messages=[(group, call_id)])
+    [status] = queue.run(queue.shards.run_for_group(group, read))
+    return not status.is_missing
 
 
 def _find_dead_letter(queue: Queue, details: MessageDetails) -> DeadLetter | None:

@@ -7,10 +7,10 @@ again, and refuses if the operator should have been told something else.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import islice
+from itertools import chain, islice, zip_longest
 from typing import Any, Literal, NamedTuple
 from urllib.parse import parse_qsl, quote, urlencode
 
@@ -429,10 +429,13 @@ def read_views(queue: Queue, names: Sequence[str]) -> list[GroupView]:
         return []
 
 
-def read_expiring(queue: Queue, halted: Collection[str]) -> list[GroupView]:
+def read_expiring(queue: Queue, errors: ErrorPage) -> list[GroupView]:
     """Read halted groups for `warn_about_expired`, for as long as their steps have expiries."""
     expiring: list[GroupView] = []
-    for names in calls.common.chunked(sorted(halted), MAX_HEADS):
+    # Expiries usually belong to a task, so take the groups from each kind of error in turn.
+    alternating = chain.from_iterable(zip_longest(*map(sorted, errors.halted_groups)))
+    halted = dict.fromkeys([*filter(None, alternating), *sorted(errors.all_halted_groups)])
+    for names in calls.common.chunked(list(halted), max(MAX_HEADS, len(errors.halted_groups))):
         found = [view for view in read_views(queue, names) if get_expiry_ms(view) < math.inf]
         if not found:
             break

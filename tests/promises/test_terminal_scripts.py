@@ -5,12 +5,14 @@ from __future__ import annotations
 import io
 import os
 import sys
+from typing import Any
 
 import pytest
 import redis
 from django.core.management import call_command
 
 from groupqueue import publish
+from groupqueue.actions import groups
 from groupqueue.core.calls import Settlement
 from groupqueue.management.commands.group_queues import SUBCOMMANDS
 from tests.management.conftest import COMMAND, QueueHelper
@@ -58,6 +60,26 @@ def test_commands_do_not_ask_about_a_skipped_step(default_client: redis.Redis) -
     run_at_terminal("redrive", "--topic", "pack")
 
     assert [message.topic for message in queue.peek("order").messages] == ["pack", "note"]
+
+
+def test_purge_succeeds_if_a_message_arrives_during_its_prompt(
+    default_client: redis.Redis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    helper = QueueHelper(default_client)
+    helper.publish("order", topic="charge")
+    helper.transport.settle(Settlement.halt(helper.claim(), "max_attempts", "boom"))
+    purge = groups.purge
+
+    def publish_and_purge(*arguments: Any) -> Any:
+        helper.publish("order", topic="ship")
+        return purge(*arguments)
+
+    monkeypatch.setattr(groups, "purge", publish_and_purge)
+
+    run_at_terminal("purge", "order", answer=b"y\n")
+
+    assert [message.topic for message in helper.queue.peek("order").messages] == ["ship"]
+    assert helper.queue.explain("order").state == "paused"
 
 
 def test_purge_succeeds_if_the_only_message_is_running(default_client: redis.Redis) -> None:

@@ -28,7 +28,7 @@ from urllib.parse import unquote
 from django.core.management import CommandError, call_command
 from django.test import Client
 
-from groupqueue import get_queue
+from groupqueue import DeadLetterFilter, get_queue, publish
 from groupqueue.testing import run_until_empty
 from tests.admin.conftest import admin_url, get_page
 from tests.admin.html_parser import Form
@@ -42,13 +42,16 @@ WEIGHTS = {
     "release": 1, "reschedule": 1, "run-again": 1, "drop": 1,
 }  # fmt: skip
 
+FLOOD_SIZE = 16
+"""The fewest dead letters that a search for those of one group reads."""
+
 _PROMPTING = ("skip", "cancel", "purge")
 _NAMES_NEXT = re.compile(r"(?:The next one is|starting with) ")
 _UNDONE = re.compile(
     r"(\S+) (?:is a dead letter and stays|and other steps are dead letters and stay) undone"
 )
 _PASSES = "will run without an earlier step"
-_LEFT = re.compile(r"still a dead letter: (\d+)")
+_LEFT = re.compile(r"wait for an earlier step: (\d+)")
 _NOTHING_STARTS = "Nothing will start"
 
 
@@ -117,6 +120,7 @@ class Operator:
                 self.enqueue_chain(number)
             for _ in range(moves):
                 self.move(is_nested=False)
+            self.redrive_in_flood()
         except AssertionError as error:
             error.add_note("\n".join(self.trace))
             raise
@@ -314,6 +318,25 @@ class Operator:
         if command[0] == "redrive":
             self.check_left(command[-1], text, after)
 
+    def redrive_in_flood(self) -> None:
+        """Hide the chains' dead letters behind more than a page searches, and redrive backwards.
+
+        A page can't name the undone steps then, but it mustn't guess, and redrives must be safe.
+        """
+        self.trace.append("flood")
+        queue = get_queue()
+        for _ in range(FLOOD_SIZE):
+            queue.skip("flood", publish("note", None, group="flood"))
+        with mock.patch("groupqueue.core.calls.inspection.MAX_LOOKUP_BYTES", 1):
+            for step in reversed(STEPS):
+                self.read_page()
+                before = self.read()
+                text = run_cli("redrive", "--topic", f"tests.jobs.{step}").stderr
+                after = self.read()
+                self.check_action("redrive", text, before, before, after)
+                self.check_left(f"tests.jobs.{step}", text, after)
+        assert queue.drop(DeadLetterFilter(group="flood")) == FLOOD_SIZE
+
     def run_at_terminal(self, command: list[str], shown: State) -> tuple[State, str]:
         """Return the state after any prompt, and that prompt or else the warnings."""
         states = [shown]
@@ -491,6 +514,23 @@ class Operator:
         assert listed == halted, "4: Errors doesn't list a halted group"
         kinds = run_cli("errors", "--json").document["kinds"]
         assert sum(kind["halted"] for kind in kinds) == halted, "4: `errors` omits a halted group"
+        if heads:
+            self.check_expiry_warning(expired_id=heads[-1])
+
+    def check_expiry_warning(self, expired_id: str) -> None:
+        """Pretend that every halted step has an expiry, and that only one has reached it."""
+
+        def get_expiry_ms(view: Any) -> float:
+            return 0 if getattr(view, "head_id", "") == expired_id else sys.maxsize
+
+        with (
+            mock.patch("groupqueue.reports.effects.get_expiry_ms", get_expiry_ms),
+            mock.patch("groupqueue.reports.message_details.base.get_expiry_ms", get_expiry_ms),
+        ):
+            html = get_page(self.client, admin_url("errors")).html
+        _step, number = self.calls[expired_id]
+        named = re.findall(r"have expired, such as the one in group (\S+),", html)
+        assert named == [f"order-{number}"], "1, 6: Resume all is wrong about an expired step"
 
     def is_named(self, message_id: str, text: str) -> bool:
         step, number = self.calls[message_id]

@@ -15,6 +15,7 @@ import pytest
 import redis
 from django.contrib.messages import get_messages
 from django.core.management import CommandError, call_command
+from django.db import connection
 from django.test import Client
 
 from groupqueue import BulkJob, DeadLetterFilter, conf, get_queue, publish
@@ -58,6 +59,9 @@ SOURCE = """
 
     @task(group="order-{number}", backoff=(3600, 3600))
     def notify(number): run("notify", number)
+
+    @task(coalesce=True, backoff=(3600, 3600))
+    def reindex(number): run("reindex", number)
 """
 
 
@@ -233,7 +237,7 @@ def test_redrive_leaves_the_followers_of_a_repeated_failure(
 
     assert shop.jobs.calls == [("charge", 18), ("pack", 18), ("ship", 18)]
     output += get_page(shop.client, admin_url("jobs")).html
-    assert "dead letter: 2, such as in group order-17" in output
+    assert "earlier step: 2, such as in group order-17" in output
     assert "select their entries" in output
     run_cli("redrive", "--all", *options)
     shop.run_jobs()
@@ -298,6 +302,56 @@ def test_follower_does_not_overtake_a_failure_that_lost_its_place(open_shop: Any
     assert shop.work() == ["charge"]
 
 
+@pytest.mark.parametrize("options", [(), ("--background",)])
+def test_follower_does_not_overtake_a_failure_that_waits_at_the_tail(
+    open_shop: Any, options: tuple[str, ...]
+) -> None:
+    shop = open_shop("dead_letter_group")
+    shop.order(17)
+    shop.order(18)
+    shop.work("charge")
+    run_cli("redrive", "--topic", "tests.jobs.charge", "--group", "order-17", "--to-tail")
+
+    output = run_cli("redrive", "--all", *options).stderr
+    shop.run_jobs()
+    shop.work()
+
+    assert "earlier step: 2" in (output or get_queue().jobs()[0].error)
+    assert sorted(shop.jobs.calls) == [("charge", 17), ("charge", 18), ("pack", 18), ("ship", 18)]
+    run_cli("redrive", "--all")
+    assert shop.work() == ["pack", "ship"]
+
+
+def test_page_of_a_failure_does_not_let_its_followers_pass_another(open_shop: Any) -> None:
+    shop = open_shop("dead_letter_group")
+    charge, _pack, _ship = shop.order()
+    shop.work("charge")
+    get_queue().redrive(DeadLetterFilter(topic="tests.jobs.pack"))
+    shop.work("pack")
+
+    shop.submit(shop.form("redrive", "message", id=charge.id))
+
+    assert shop.work() == ["charge"]
+
+
+def test_selection_warns_of_each_step_that_is_passed(
+    open_shop: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop = open_shop("dead_letter_group")
+    shop.jobs.charge.using(expires_in=3600).enqueue(17)
+    shop.jobs.ship.enqueue(17)
+    unselected, _pack, _ship = shop.order(18)
+    shop.work("charge")
+    pass_two_hours(monkeypatch)
+    letters = get_queue().dead_letters().letters
+    selected = ",".join(letter.entry for letter in letters if letter.message.id != unselected.id)
+
+    html = get_page(shop.client, admin_url("dead"), action="redrive", selected=selected).html
+
+    assert ">charge(17) expired" in html
+    assert ">pack(18) and ship(18) will run without" in html
+
+
 def test_job_leaves_a_group_whose_earlier_step_fails_again_first(open_shop: Any) -> None:
     shop = open_shop("dead_letter_group")
     shop.order(17)
@@ -329,7 +383,7 @@ def test_slow_redrive_leaves_a_group_whose_earlier_step_fails_again_first(
 
     result = run_cli("redrive", "--reason", "group", "--per-second", "1", *options)
 
-    assert "an earlier step is still a dead letter" in result.stderr
+    assert "they wait for an earlier step" in result.stderr
     assert shop.work() == []
     assert get_queue().dead_letters().total == 6
 
@@ -359,6 +413,10 @@ def test_followers_of_an_unscanned_failure_get_no_row(
     monkeypatch.setattr(recent_dead_letters, "MAX_SCANNED", 2)
     monkeypatch.setattr(recent_dead_letters, "MIN_SCANNED_PER_SHARD", 2)
 
+    [form] = shop.forms("redrive", "errors")  # The scan continues until it reaches a failure.
+    assert "charge(17), pack(17) and ship(17)" in form.text
+
+    monkeypatch.setattr(recent_dead_letters, "MAX_CALLS", 1)
     assert shop.forms("redrive", "errors") == []
     assert "not listed: 2 later steps" in run_cli("errors").stdout
     form = shop.form("redrive", "dead", start="0")
@@ -480,6 +538,27 @@ def test_redrive_leaves_an_expired_failure_with_its_followers(
     for options in (["--all"], ["--topic", "tests.jobs.charge"]):
         assert "expired" in run_cli("redrive", *options).stderr
     assert get_queue().dead_letters().total == 2
+
+
+@pytest.mark.parametrize("fails_again", [False, True])
+@pytest.mark.parametrize("is_atomic", [False, True])
+def test_followers_wait_for_the_new_call_of_an_expired_failure(
+    open_shop: Any, monkeypatch: pytest.MonkeyPatch, *, fails_again: bool, is_atomic: bool
+) -> None:
+    monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", is_atomic)
+    shop = open_shop("dead_letter_group")
+    charge = shop.jobs.charge.using(expires_in=3600).enqueue(17)
+    shop.jobs.ship.enqueue(17)
+    shop.work("charge")
+    pass_two_hours(monkeypatch)
+
+    output = shop.submit(shop.form("run-again", "message", id=charge.id))
+    if fails_again:
+        assert shop.work("charge") == []
+    run_cli("redrive", "--all")
+
+    assert ("dead letter remains" in output) == is_atomic
+    assert shop.work() == (["charge"] if is_atomic else ["charge", "ship"])
 
 
 def test_redrive_keeps_a_halted_group_listed(open_shop: Any) -> None:
@@ -691,19 +770,48 @@ def test_outdated_purge_does_not_release_a_new_step(
     open_shop: Any, step: str, waiting: int
 ) -> None:
     shop = open_shop()
-    failed = getattr(shop.jobs, step).enqueue(17)
+    getattr(shop.jobs, step).enqueue(17)
     for _ in range(waiting):
         shop.jobs.pack.enqueue(17)
     shop.work(step)
     form = shop.form("purge")
     ship = shop.jobs.ship.enqueue(17)
 
-    assert ("failed message was kept" if waiting else "Nothing was deleted") in shop.submit(form)
+    assert "The group is paused" in shop.submit(form)
 
     assert shop.work() == []
+    assert run_cli("doctor", "--json").document["queues"][0]["faults"] == []
     shop.lose_data()
-    assert [message.id for message in get_queue().peek("order-17").messages] == [failed.id, ship.id]
-    assert f"{step}(17) and ship(17) will be deleted" in shop.form("purge").text
+    assert shop.work() == []
+    assert [message.id for message in get_queue().peek("order-17").messages] == [ship.id]
+    shop.submit(shop.form("resume"))
+    assert shop.work() == ["ship"]
+
+
+def test_outdated_purge_does_not_pause_independent_calls(open_shop: Any) -> None:
+    shop = open_shop()
+    shop.jobs.reindex.enqueue(17)
+    shop.work("reindex")
+    [kind] = run_cli("errors", "--json").document["kinds"]
+    form = shop.form("purge", group=kind["group"])
+    shop.jobs.reindex.enqueue(17)
+
+    assert "Messages kept: 1" in shop.submit(form)
+    assert shop.work() == ["reindex"]
+
+
+def test_outdated_purge_during_a_retry_does_not_release_a_new_step(open_shop: Any) -> None:
+    shop = open_shop()
+    shop.jobs.notify.enqueue(17)
+    shop.work("notify")
+    form = shop.form("purge")
+    shop.jobs.ship.enqueue(17)
+    get_queue().retry("order-17")
+    output = []
+    shop.jobs.hooks.append(lambda: output.append(shop.submit(form)))
+
+    assert shop.work("notify") == []
+    assert "The group is paused" in output[0]
 
 
 @pytest.mark.parametrize("has_failed", [False, True])
@@ -814,7 +922,8 @@ def test_resuming_all_groups_warns_about_a_failed_step_that_has_expired(
     monkeypatch.setattr(effects, "MAX_HEADS", 1)
     shop.jobs.charge.using(expires_in=86400).enqueue(17)
     shop.jobs.charge.using(expires_in=3600).enqueue(18)
-    shop.work("charge")
+    shop.jobs.pack.enqueue(16)  # Another task, without an expiry, mustn't end the search.
+    shop.work("charge", "pack")
 
     def read_dialogs() -> list[str]:
         return [

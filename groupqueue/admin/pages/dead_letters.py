@@ -238,23 +238,26 @@ def redrive_selected_button(
     wanted = select_entries(letters)
     by_entry = {letter.entry: letter for letter in letters}
     others = split_by_group(make_ref(other) for other in related if other.entry not in by_entry)
-    passing = [
-        by_entry[ref.entry].message
-        for group, refs in split_by_group(map(make_ref, letters)).items()
-        for ref in find_left(refs, others.get(group, ()), now_ms=time.time() * 1000)
+    passing, expired = [], []
+    for group, refs in split_by_group(map(make_ref, letters)).items():
+        held = find_left(refs, others.get(group, ()), now_ms=time.time() * 1000)
+        expired += [by_entry[ref.entry].message for ref in held if not ref.cause_id]
+        waiting = find_left(refs, others.get(group, ()), now_ms=0)
+        left_anyway = find_left(refs, (), now_ms=0)
+        passing += [by_entry[ref.entry].message for ref in waiting if ref not in left_anyway]
+    texts = {
+        _("%s will run without an earlier step, which stays a dead letter."): passing,
+        _("%s expired and will be dropped, so later steps can run without it."): expired,
+    }
+    warnings = [
+        text % name_calls(messages, len(messages), get_call_formatter(context))
+        for text, messages in texts.items()
+        if messages
     ]
-    if not passing:
-        return redrive_button(wanted, len(letters), letters, context)
-    text = _("%s will run without an earlier step, which stays a dead letter.")
-    if expired := list(filter(has_expired, passing)):
-        text = _("%s expired and will be dropped, so later steps can run without it.")
-        passing = expired
-    del wanted["upto"]
-    return replace(
-        redrive_button(wanted, len(letters), letters, context),
-        warnings=[text % name_calls(passing, len(passing), get_call_formatter(context))],
-        is_safe=False,
-    )
+    if warnings:
+        del wanted["upto"]
+    button = redrive_button(wanted, len(letters), letters, context)
+    return replace(button, warnings=warnings, is_safe=not warnings)
 
 
 def redrive_button(

@@ -105,7 +105,7 @@ def get_blocks(context: PageContext) -> list[Block]:
 def read_expiring_groups(page: ErrorPage, context: PageContext) -> list[GroupView]:
     """Read the halted groups that "Resume all" may warn about, if the user can use that button."""
     can_resume = context.permissions.act_in_bulk
-    return read_expiring(context.queue, page.all_halted_groups) if can_resume else []
+    return read_expiring(context.queue, page) if can_resume else []
 
 
 def errors_table(

@@ -382,8 +382,11 @@ def _redrive_button(letter: DeadLetter, context: PageContext) -> Button:
     matches = effects.find_inactive(context.queue, letter.group, letter.message.id)
     related = matches.dead_letters if matches else ()
     letters = [letter, *find_followers([letter], related)]
+    if len(letters) > 1:  # The user hasn't picked the followers, so they mustn't pass a failure.
+        wanted = dead_letters.select_entries(letters)
+        return dead_letters.redrive_button(wanted, len(letters), letters, context)
     button = dead_letters.redrive_selected_button(letters, related, context)
-    return button if len(letters) > 1 else replace(button, label=_("Redrive"))
+    return replace(button, label=_("Redrive"))
 
 
 def _release_button(details: MessageDetails, group: GroupView) -> Button:
@@ -403,7 +406,10 @@ def _run_again_button(details: MessageDetails, call: str) -> Button:
         " card, will happen again."
     )
     if details.dead_letter:
-        confirmation = _("This call has expired, so a new one will replace its dead letter.")
+        confirmation = _(
+            "This call has expired, so a new one will replace its dead letter. Steps that were set"
+            " aside behind it will wait for the new call."
+        )
     return Button(
         action="run-again",
         label=_("Run again"),

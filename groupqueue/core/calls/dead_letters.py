@@ -29,6 +29,10 @@ class UnseenDeadLetters(GroupQueueError):
     """Nothing was redriven, because the caller must read the newest dead letters first."""
 
 
+class OvertakingEntries(GroupQueueError):
+    """Nothing was redriven, because the entries in `args` would go ahead of their failed steps."""
+
+
 def skip(prefix: str, group: str, message_id: str, *, operation: str = "") -> ScriptCall[str]:
     """Move a group's first message to the dead letters.
 
@@ -65,12 +69,14 @@ def redrive(
     """Redrive up to 100 dead letters, given oldest first. The result is the number redriven.
 
     A call may leave some groups for the next call, so repeat it until all are done or it returns 0.
-    It raises UnseenDeadLetters if a group may have a dead letter after the entry `last_seen`.
+    Given the entry `last_seen`, it may raise UnseenDeadLetters or OvertakingEntries.
     """
 
     def decode(reply: Reply) -> int:
         if reply[0] == b"unseen":
             raise UnseenDeadLetters
+        if reply[0] == b"overtaking":
+            raise OvertakingEntries(*(entry.decode() for entry in reply[1]))
         if reply[0] == b"deep":
             raise InvalidArgument(
                 f"the dead letters of group {reply[1].decode(errors='replace')!r} belong behind"

@@ -29,7 +29,7 @@ class Scan(NamedTuple):
 
 
 def scan_recent(shards: Shards, codec: Codec, skipped: SkippedShards | None) -> Flow[Scan]:
-    """Read the newest dead letters of each shard."""
+    """Read the newest dead letters of each shard, and older ones until one of them is a failure."""
 
     def scan_shard(prefix: str) -> Flow[Scan]:
         share = math.ceil(MAX_SCANNED / shards.layout.in_use)
@@ -77,10 +77,12 @@ def _scan_newest(prefix: str, codec: Codec, limit: int) -> Flow[Scan]:
     total, has_more = 0, False
     for _ in range(MAX_CALLS):
         newest = f"({letters[-1].entry}" if letters else "+"
-        page = yield from read_page(prefix, codec, newest, "-", limit - len(letters))
+        count = limit - len(letters) if len(letters) < limit else limit
+        page = yield from read_page(prefix, codec, newest, "-", count)
         letters += page.letters
         total = total or page.total  # Later pages also count dead letters that are too new.
         has_more = page.has_more and len(letters) < total
-        if not has_more or len(letters) >= limit:
+        has_failure = any(letter.reason != "group" for letter in letters)
+        if not has_more or (len(letters) >= limit and has_failure):
             break
     return Scan(letters, total, has_more)

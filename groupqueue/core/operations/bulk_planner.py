@@ -231,6 +231,12 @@ def _redrive(
             )
         except calls.dead_letters.UnseenDeadLetters:
             continue
+        except calls.dead_letters.OvertakingEntries as overtaking:
+            if not guard:
+                raise
+            guard.leave(ref for ref in refs if ref.entry in overtaking.args)
+            refs = [ref for ref in refs if ref.entry not in overtaking.args]
+            continue
         except InvalidArgument as cause:
             if not redriven:
                 raise

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from operator import attrgetter
 
 from groupqueue.core import calls
@@ -58,6 +58,12 @@ class RedriveGuard:
             admitted += self._admit_group(self._staying[group], selected, now_ms)
         return admitted
 
+    def leave(self, refs: Iterable[DeadLetterRef]) -> None:
+        """Record that some dead letters stay, so that they hold back their groups' later steps."""
+        for ref in refs:
+            self._staying[ref.group][ref.message_id] = ref
+            self._left.add(ref)
+
     def _admit_group(
         self, staying: dict[str, DeadLetterRef], selected: list[DeadLetterRef], now_ms: int
     ) -> list[DeadLetterRef]:
@@ -65,9 +71,7 @@ class RedriveGuard:
         selected = [ref for ref in selected if staying.get(ref.message_id, ref).entry == ref.entry]
         for ref in selected:
             staying.pop(ref.message_id, None)
-        left = find_left(selected, staying.values(), now_ms)
-        staying.update((ref.message_id, ref) for ref in left)
-        self._left.update(left)
+        self.leave(find_left(selected, staying.values(), now_ms))
         if any(ref.cause_id for ref in selected):  # A redrive to the tail keeps the given order.
             selected.sort(key=attrgetter("order"))
         return [ref for ref in selected if ref not in self._left]
@@ -119,9 +123,9 @@ def find_left(
 def describe_left(left: Collection[DeadLetterRef]) -> str:
     """Say how many dead letters a redrive has left, and what to do about them."""
     text = (
-        f"Dead letters left, because an earlier step is still a dead letter: {len(left):,}, such as"
-        f" in group {printable(min(ref.group for ref in left))}. Redrive them along with that step."
-        " To run them without it, delete it first, or select their entries."
+        f"Dead letters left, because they wait for an earlier step: {len(left):,}, such as in group"
+        f" {printable(min(ref.group for ref in left))}. Redrive them along with that step, or after"
+        " it has run. To run them without it, delete it first, or select their entries."
     )
     if expired := sum(not ref.cause_id for ref in left):
         text += f" Of those, {expired:,} failed and then expired, and can only be run again."

@@ -2,13 +2,16 @@
 -- FLAGS
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] position   front | tail  insert before or after the waiting messages
--- ARGV[2] last_seen  string        the newest entry id that the caller has read, or "" to skip that check
+-- ARGV[2] last_seen  string        the newest entry id that the caller has read, or "" to skip the checks below
 -- ARGV[3] count      integer       number of dead letters, 1..100
 -- then per entry: entry
--- Reply {dead letters redriven} | {"deep", group} | {"unseen"}; missing and invalid entries are ignored
+-- Reply {dead letters redriven} | {"deep", group} | {"unseen"} | {"overtaking", {entry, …}}
+--   Missing and invalid entries are ignored.
 --   Once a call has read about 2,000 waiting messages, it leaves the other groups, so the caller repeats it.
 --   "deep" means that nothing was redriven, because the group's letters belong behind more messages than one call reads.
 --   "unseen" means that nothing was redriven, because one of the groups may have a dead letter after `last_seen`.
+--   "overtaking" means that nothing was redriven, because these entries would go ahead of the failed messages that they
+--   waited for, which have been redriven to the tail.
 -- Invariants: at the front, messages return behind any leased messages, and in their original order among the other
 -- redriven messages that wait there; see dead_letters/_redrives.lua. At the tail, they return in the given order.
 -- Their attempts are reset and deduplication does not apply. A halted or paused group remains so, a halted one keeps
@@ -66,6 +69,7 @@ local function read_dead_letter(entry_id, number)
     redrives = (redrives or 0) + 1,
     first_ms = first_ms or tonumber(string.match(entry_id, "^%d+")), -- An entry's id starts with its time.
     order = to_front and get_order(entry_id, entry.fields) or nil,
+    cause_id = entry.fields.reason == "group" and string.sub(entry.fields.error or "", -ID_LENGTH),
     ahead = nil, -- How many of the group's messages stay ahead of it; see find_positions.
   }
 end
@@ -80,6 +84,7 @@ local function read_target_group(fields)
     is_leased = is_leased,
     leased = is_leased and math.min(depth, get_batch_size(shard, fields.group)) or 0,
     letters = {}, -- The dead letters to redrive.
+    positions = {}, -- Of the messages that read_orders has read, by id.
     -- These two come from the dead letters, and only apply if the group no longer exists.
     tier = fields.tier,
     width = nil, -- The limit of a concurrent group.
@@ -147,7 +152,10 @@ local function read_orders(group)
   read_bytes = read_bytes + budget_bytes - shard.read_budget_bytes
 
   local keys = {}
-  for position, header in ipairs(headers) do keys[position] = get_redriven_key(header) end
+  for position, header in ipairs(headers) do
+    keys[position] = get_redriven_key(header)
+    group.positions[string.sub(header, 1, ID_LENGTH)] = position
+  end
   local orders = {}
   for position, value in ipairs(redis.call("MGET", unpack(keys))) do orders[position] = parse_order(value) end
   if is_complete then return orders, nil end
@@ -190,6 +198,17 @@ local function select_groups(groups)
     end
   end
   return selected, deep_name
+end
+
+local function find_overtaking(groups)
+  local entry_ids = {}
+  for _, group in ipairs(groups) do
+    for _, letter in ipairs(group.letters) do
+      local cause_position = group.positions[letter.cause_id]
+      if cause_position and cause_position > letter.ahead then table.insert(entry_ids, letter.entry_id) end
+    end
+  end
+  return entry_ids
 end
 
 -- Insert the messages at their positions. LINSERT would need another ACL permission.
@@ -311,6 +330,8 @@ local requested, groups_by_name = collect_groups()
 if last_seen ~= "" and has_unseen(groups_by_name) then return { "unseen" } end
 local groups, deep_name = select_groups(requested)
 if #groups == 0 then return deep_name and { "deep", deep_name } or { 0 } end
+local overtaking = last_seen ~= "" and find_overtaking(groups) or {}
+if #overtaking > 0 then return { "overtaking", overtaking } end
 local entry_ids = {}
 for index, group in ipairs(groups) do
   local due_ms = shard.now - (#groups - index) / 1000 -- 1 µs apart, which keeps the order.

@@ -10,7 +10,7 @@
 -- Invariants: the cutoff identifies the group's last message at the time, and "covers" everything up to that message.
 -- Only a redrive can insert other messages before it. The search for it reads at most 1,000 messages or 4 MB. The
 -- scheduling records of holding messages beyond the first 1,000 are removed when they are due.
--- With keep, a failed head also stays if later messages wait behind it.
+-- With keep, the group is paused if later messages wait behind a failed head, because they would run without it.
 --@include open_shard
 --@include format_int
 --@include format_score
@@ -37,11 +37,15 @@
 --@include count_leased
 --@include record_purged
 --@include delete_behind_lease
+--@include parse_pause_record
+--@include record_control
+--@lazy mark_for_migration
 local MAX_SEARCHED = 1000
 local MAX_SEARCHED_BYTES = 4194304
 local MAX_MOVED = 10000
 local MAX_MOVED_BYTES = 33554432
 local PUSH_CHUNK_SIZE = 1000
+local PAUSE_REASON = "its failed message was deleted, and newer ones would run without it"
 
 local group = ARGV[1]
 local cutoff = parse_purge_cutoff(ARGV[2])
@@ -156,9 +160,20 @@ end
 -- Return whether messages that the operator hasn't seen are only held back by a failed head.
 local function would_release_later(covered)
   if covered == 0 or covered == current.depth then return false end
+  -- The messages of these groups are independent; see core/generated_groups.py.
+  if string.find(group, "^groupqueue:concurrency:") or string.find(group, "^groupqueue:coalesce:") then return false end
   local record = redis.call("HGET", prefix .. ":paused", group)
-  if record then return string.sub(record, 1, 7) == "halted " end -- A pause outlasts the purge.
+  if record then return not parse_pause_record(record).pause end -- A pause outlasts the purge.
   return redis.call("HEXISTS", prefix .. ":failures", group) == 1
+end
+
+-- Like pause.lua, but this replaces any halt. The group's score changes when its head is deleted or its lease ends.
+local function pause()
+  local record = "paused " .. format_int(shard.now_ms) .. " " .. PAUSE_REASON
+  shard.size.paused = shard.size.paused + redis.call("HSET", prefix .. ":paused", group, record)
+  local is_removed = false
+  record_control(shard, CONTROL_PAUSE .. group, is_removed)
+  if shard.move then mark_for_migration(shard, group) end
 end
 
 local covered = count_covered()
@@ -171,12 +186,10 @@ if may_include_redriven(covered, ids, subgroups) or is_too_large_to_trim(covered
 local deleted = covered
 local kept_ids = {}
 local leased = keeps_leased and count_leased(shard, group) or 0
-local keeps_head = keeps_leased and leased == 0 and would_release_later(covered)
-if keeps_leased then record_purged(shard, group, keeps_head and 1 or leased, covered) end
+if keeps_leased and would_release_later(covered) then pause() end
+if keeps_leased then record_purged(shard, group, leased, covered) end
 if leased > 0 then
   deleted = delete_behind_lease(shard, group, leased, covered, trim_list, kept_ids)
-elseif keeps_head then
-  deleted = delete_behind_lease(shard, group, 1, covered, trim_list, {})
 elseif covered > 0 then
   delete_covered(covered)
 end
