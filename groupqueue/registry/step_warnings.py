@@ -19,11 +19,12 @@ from groupqueue.core.calls.publish import OtherGroupId, OtherTaskId
 from groupqueue.core.delivery import current_delivery
 from groupqueue.core.display_names import get_name
 from groupqueue.core.messages import Envelope
+from groupqueue.transport.django_test_hooks import test_starting
 
 log = logging.getLogger("groupqueue")
 
-MAX_CAUSES = 200
-"""Topics can be built from data, so the project's size doesn't limit the number of causes."""
+MAX_CAUSES = 20
+"""For each warning, so that topics that are built from data can't crowd out the other warnings."""
 MAX_GROUPS = 1000
 MAX_PASSABLE_STEPS = 100
 
@@ -42,8 +43,8 @@ class _PassableStep(NamedTuple):
     can_expire: bool
 
 
-_logged: set[tuple[str, ...]] = set()
-"""The causes that have been logged. They never include a step's payload, group or key."""
+_logged: dict[str, set[tuple[str, ...]]] = {}
+"""The logged causes of each warning. They never include a step's payload, group or key."""
 _first_steps: dict[str, tuple[str, str]] = {}
 """The queue and the name of this process's first step, by group."""
 _passable_steps: ContextVar[Mapping[str, _PassableStep]] = ContextVar(
@@ -88,7 +89,7 @@ def warn_about_order(
             log_once(
                 "%s was enqueued by %s in the same group. It joins the back, so any steps that are"
                 " already waiting run first, and without once=True each attempt enqueues it again."
-                " Run it in place with call(), or enqueue all the steps together",
+                " Enqueue all the steps together, or run a task in place with call()",
                 name,
                 running.name,
                 extra={"action": "task_joins_own_group"},
@@ -145,9 +146,10 @@ def warn_about_shared_keys(
 
 def log_once(message: str, name: str, *details: str, extra: dict[str, str]) -> None:
     """Log a warning about a task or topic, unless this process has already done so."""
-    cause = (message, name, *details)
-    if cause not in _logged and len(_logged) < MAX_CAUSES:
-        _logged.add(cause)
+    cause = (name, *details)
+    causes = _logged.setdefault(message, set())
+    if cause not in causes and len(causes) < MAX_CAUSES:
+        causes.add(cause)
         log.warning(message, name, *details, extra=extra | {"topic": name})
 
 
@@ -193,6 +195,7 @@ def _record_passable_step(group: str, step: _PassableStep) -> None:
     _passable_steps.set(steps)
 
 
+@receiver(test_starting)
 def _forget_passable_steps(**_: object) -> None:
     _passable_steps.set({})
 

@@ -13,8 +13,13 @@ import importlib
 import sys
 from typing import Any
 
+from django.dispatch import Signal
+
 from groupqueue import conf
 from groupqueue.common import key_prefix_for_tests
+
+test_starting = Signal()
+"""Lets higher layers forget what the previous test enqueued."""
 
 
 def install() -> None:
@@ -49,6 +54,7 @@ def init_worker(*args: Any) -> None:
 
 def reset_queues() -> None:
     """Empty the queues that PRESET or GROUPQUEUE_RESET_BETWEEN_TESTS resets before a test."""
+    test_starting.send(None)
     if conf.resets_between_tests():
         from groupqueue.transport import cleanup_after_tests  # noqa: PLC0415 - loads the driver
 

@@ -18,6 +18,7 @@ from groupqueue.registry import step_warnings
 from groupqueue.tasks import cancel, enqueue_many
 from groupqueue.tasks.rerunning import enqueue_again
 from groupqueue.testing import capture_published, simulated_commits
+from groupqueue.transport import django_test_hooks
 from tests.configuration import configure_queues, configure_tasks
 from tests.markdown import DOCS, blocks
 from tests.tasks.conftest import Define
@@ -457,9 +458,21 @@ def test_validated_message_is_not_a_step(define: Define, caplog: Log) -> None:
     assert not read_warnings(caplog)
 
 
-def test_topics_cannot_flood_the_log(caplog: Log) -> None:
+def test_topics_neither_flood_the_log_nor_hide_other_warnings(caplog: Log) -> None:
     with capture_published():
         for number in range(step_warnings.MAX_CAUSES + 1):
             publish(f"topic{number}", {}, group="order-None")
+        publish("remind", {}, group="order-1", delay=600)
+        publish("ship", {}, group="order-1")
 
-    assert len(read_warnings(caplog)) == step_warnings.MAX_CAUSES
+    flood = ["task_name_has_none"] * step_warnings.MAX_CAUSES
+    assert read_warnings(caplog) == [*flood, "task_may_be_passed"]
+
+
+def test_reminder_from_another_test_is_not_a_step(define: Define, caplog: Log) -> None:
+    jobs = define_steps(define)
+    jobs.charge.using(run_after=in_hours(1)).enqueue()
+    django_test_hooks.reset_queues()
+    jobs.ship.enqueue()
+
+    assert not read_warnings(caplog)
