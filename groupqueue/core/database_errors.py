@@ -92,8 +92,9 @@ def classify(error: BaseException) -> ErrorKind | None:
 
 
 def describe(error: BaseException) -> str:
-    """Return an error's message, without the statement that PostgreSQL quotes after it."""
-    return get_message(error).partition("\nLINE ")[0]
+    """Return an error's message on one line, without the statement that PostgreSQL quotes."""
+    message = get_message(error).partition("\nLINE ")[0]
+    return " ".join(line.strip() for line in message.splitlines())
 
 
 def is_serialization_failure(error: BaseException) -> bool:

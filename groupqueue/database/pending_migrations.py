@@ -24,7 +24,7 @@ from django.db.utils import DatabaseErrorWrapper
 from django.utils import timezone
 
 from groupqueue.common.service_threads import ServiceThread, mark_busy
-from groupqueue.core.database_errors import SCHEMA_ERRORS, ErrorKind, classify
+from groupqueue.core.database_errors import SCHEMA_ERRORS, ErrorKind, classify, describe
 from groupqueue.core.exception_chains import get_message, get_traceback, walk
 from groupqueue.core.transient_errors import is_outage
 from groupqueue.database import schema_changes
@@ -118,7 +118,7 @@ class _MigrationState:
         except Exception as error:
             fields = {"action": "migration_check_failed", "database": self._using}
             text = "Could not check the migrations of database %r: %s"
-            log.warning(text, self._using, error, extra=fields)
+            log.warning(text, self._using, describe(error), extra=fields)
             # A newer release's migration may refer to code that this process hasn't loaded.
             if is_outage(error) or schema_changes.get_added_files():
                 self.changed_until = None

@@ -23,6 +23,7 @@ from django.db import Error
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from groupqueue import conf
+from groupqueue.core.database_errors import describe
 from groupqueue.core.identifiers import get_timestamp_ms
 from groupqueue.core.messages import Envelope
 from groupqueue.database.connection_recovery import discard_if_broken
@@ -178,7 +179,9 @@ def record(using: str, times_ms: Mapping[str, int], waits: SharedWaits) -> None:
             return
         _failing_databases.add(using)
         fields = {"action": "outbox_commit_time_failed", "database": using}
-        log.warning("Could not record the commit time of outbox rows: %s", error, extra=fields)
+        log.warning(
+            "Could not record the commit time of outbox rows: %s", describe(error), extra=fields
+        )
 
 
 def resolve(rows: Sequence[Row], own_times: Mapping[str, int]) -> tuple[list[Row], list[Row]]:

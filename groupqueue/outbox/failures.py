@@ -22,6 +22,7 @@ from typing import NamedTuple
 
 from django.db import Error, connections
 
+from groupqueue.core.database_errors import describe
 from groupqueue.database.connection_recovery import discard_if_broken
 from groupqueue.exceptions import WrongKeyType
 from groupqueue.outbox import queries
@@ -204,4 +205,4 @@ class Failures:
         if earlier_failures % RETRIES_PER_FULL_TIMEOUT == 0:
             fields = {"action": "row_failed", "queue": self._queue, "database": self._using}
             text = "Could not %s %r; it will be retried, and the others continue: %s"
-            log.warning(text, self._work, name, error, extra=fields)
+            log.warning(text, self._work, name, describe(error), extra=fields)

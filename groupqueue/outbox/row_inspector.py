@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from django.db import Error, connections
 
 from groupqueue import conf
+from groupqueue.core.database_errors import ErrorKind, classify, describe
 from groupqueue.core.inspection.inactive_message_finder import Query
 from groupqueue.core.inspection.name_matching import rank_group
 from groupqueue.core.messages import Envelope, from_epoch_ms
@@ -18,6 +19,7 @@ from groupqueue.core.validators import validate_choice
 from groupqueue.database.connection_recovery import discard_if_broken
 from groupqueue.database.query_timeouts import query_timeout
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable
+from groupqueue.outbox import routers
 from groupqueue.outbox.backlog import find_row, get_outbox_databases
 
 if TYPE_CHECKING:
@@ -117,7 +119,10 @@ def translate_errors(
     except Error as error:
         if connections[using].autocommit:
             discard_if_broken(using, error)
-        raise error_class(f"could not query the outbox in database {using!r}: {error}") from error
+        message = f"could not query the outbox in database {using!r}: {describe(error)}"
+        if classify(error) is ErrorKind.MISSING_SCHEMA:
+            message += f". {routers.get_migration_advice(using)}"
+        raise error_class(message) from error
 
 
 def find_waiting(queue: str, messages: list[tuple[str, str]]) -> set[tuple[str, str]]:

@@ -15,6 +15,7 @@ from django.db import connections
 
 from groupqueue import conf
 from groupqueue.core.calls.tasks import Cancellation
+from groupqueue.core.database_errors import describe
 from groupqueue.core.display_names import TASK_TOPICS
 from groupqueue.core.inspection.stored_messages import decode_body
 from groupqueue.core.task_errors import encode_error, serialize_error
@@ -84,7 +85,7 @@ def _write_when_unlocked(using: str, write: Callable[[], bool]) -> bool:
         except removals.Locked as error:
             if connections[using].vendor == "sqlite":  # Its lock says nothing about this task.
                 raise OutboxUnavailable(
-                    f"could not write to database {using!r}: {error}"
+                    f"could not write to database {using!r}: {describe(error)}"
                 ) from error
             if time.monotonic() >= deadline:
                 return False

@@ -31,6 +31,7 @@ from groupqueue.core.calls import Flow, ScriptCall
 from groupqueue.core.calls.common import OperatorAction
 from groupqueue.core.calls.durable import Change, Marker
 from groupqueue.core.calls.operations import PurgeResult
+from groupqueue.core.database_errors import describe
 from groupqueue.core.shard_layout import OutOfSequence
 from groupqueue.database.connection_recovery import discard_if_broken
 from groupqueue.exceptions import GroupQueueError, ServerOutOfMemory, ServerUnavailable
@@ -508,7 +509,9 @@ def _translate_recording_errors(rows: KeptRows) -> Iterator[None]:
             yield
         except GroupQueueError as error:
             # If a routing error escaped, the shard router would perform the whole action again.
-            raise ServerUnavailable(f"{_UNRECORDED} it could not be recorded: {error}") from error
+            raise ServerUnavailable(
+                f"{_UNRECORDED} it could not be recorded: {describe(error)}"
+            ) from error
 
 
 @contextlib.contextmanager
@@ -519,5 +522,5 @@ def _translate_database_errors(rows: KeptRows, consequence: str) -> Iterator[Non
         discard_if_broken(rows.using, error)
         raise ServerUnavailable(
             f"{consequence} database {rows.using!r}, which keeps the messages of durable queue"
-            f" {rows.config.name!r}, is unavailable: {error}"
+            f" {rows.config.name!r}, is unavailable: {describe(error)}"
         ) from error
