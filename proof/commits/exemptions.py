@@ -27,7 +27,7 @@ MAX_AFTERMATH_SECONDS = 120.0
 DURABLE = "docs/how-to/durable.md"
 GUARANTEES = "docs/concepts/guarantees.md"
 _OLDER_STATE = "The older state lacks the action"
-_BEFORE_RESTORE = "runs before the controls are restored"
+_BEFORE_RESTORE = "a new task starts before it's restored"
 _OWN_CRASH = (
     "If you kill only the isolation process, or a worker dies while it's"
     " reserved for one message, the crash counts against the message that was running."

@@ -116,7 +116,7 @@ def is_rescheduled_beside(history: History, behind: Message, position_us: int) -
 @_exemption(
     "delayed message ahead of a new position",
     cite_rare_case(2),
-    "the delayed step was due at the time of that save",
+    "the earlier step was saved late, after the delayed step fell due",
 )
 def is_due_before_new_position(_history: History, behind: Message, position_us: int) -> bool:
     """The message that the shard has behind was due when the other's position was replaced."""

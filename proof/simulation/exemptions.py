@@ -293,7 +293,7 @@ def _is_control_undone(history: History, violation: Violation) -> bool:
 @_exemption(
     "removal lost before it was saved",
     cite_rare_case(6),
-    "The relay hadn't saved the change",
+    "You had just changed it, and it wasn't saved yet",
 )
 def _is_removal_saved_too_late(history: History, violation: Violation) -> bool:
     """The loss falls between the removal and its save, so the control can be restored first."""
@@ -326,7 +326,7 @@ def _is_removal_before_restore(history: History, violation: Violation) -> bool:
 @_exemption(
     "pause lost before it was saved",
     cite_rare_case(6),
-    "The relay hadn't saved the change",
+    "You had just changed it, and it wasn't saved yet",
 )
 def _is_pause_saved_too_late(history: History, violation: Violation) -> bool:
     """The loss falls between the pause and its saving, and the claim precedes its restore."""
@@ -340,7 +340,7 @@ def _is_pause_saved_too_late(history: History, violation: Violation) -> bool:
 @_exemption(
     "new message before the controls are back",
     cite_rare_case(6),
-    "a new message, one whose row isn't kept yet, runs before the controls are restored",
+    "a new task starts before it's restored",
 )
 def _is_new_before_restore(history: History, violation: Violation) -> bool:
     """The message was sent, rather than restored, and claimed before the pause was back."""
@@ -357,7 +357,7 @@ def _is_new_before_restore(history: History, violation: Violation) -> bool:
 @_exemption(
     "new message after a loss during resharding",
     cite_rare_case(13),
-    "a new message, which can run although the group was paused",
+    "only a new task restores its group, and it can run despite a pause",
 )
 def _is_new_during_resharding(history: History, violation: Violation) -> bool:
     """The loss, the send and the claim fall within one resharding, in that order."""
@@ -378,7 +378,7 @@ def _is_new_during_resharding(history: History, violation: Violation) -> bool:
 @_exemption(
     "stop missing on a shard that was added again",
     cite_rare_case(13),
-    "you remove a shard and add it again before the control is restored",
+    "a shard that you remove and add again before the restore",
 )
 def _is_shard_added_again(history: History, violation: Violation) -> bool:
     """Two runs of resharding end after the loss, before the relay has had time to restore."""
@@ -398,7 +398,7 @@ def _is_shard_added_again(history: History, violation: Violation) -> bool:
 @_exemption(
     "stop unsaved on a shard that was to be removed",
     cite_rare_case(6),
-    "The relay hadn't saved the change",
+    "You had just changed it, and it wasn't saved yet",
 )
 def _is_saved_in_part(history: History, violation: Violation) -> bool:
     """The loss precedes the save, which only counts the shards that a resharding would leave."""
