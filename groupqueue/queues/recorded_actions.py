@@ -217,12 +217,14 @@ class _Action:
     def _apply_journal(self, rows: KeptRows) -> Flow[None]:
         """Apply the journal, and verify that it has had the action's changes all along."""
         yield from self._verify_nothing_lost()
-        applied = yield from journal.apply_journal(rows, self._prefix)
+        applied = yield from journal.apply_journal(rows, self._prefix, self._verify_nothing_lost)
         unrecorded_ids = applied.failed
         if applied.pending:
             # Only kept rows can be changed, and sending the pending rows turns them into kept rows.
             self._send_pending_rows(rows)
-            retried = yield from journal.apply_journal(rows, self._prefix)
+            retried = yield from journal.apply_journal(
+                rows, self._prefix, self._verify_nothing_lost
+            )
             # A change that only the second pass has seen was made after this action.
             still_pending = applied.pending & retried.pending
             unrecorded_ids = retried.failed | still_pending

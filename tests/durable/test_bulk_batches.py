@@ -168,6 +168,24 @@ def test_many_failed_groups_in_a_slow_database_do_not_fail_an_action(
     assert restore_groups(snapshots) == FULL
 
 
+def test_long_journal_is_not_mistaken_for_a_loss(default_client, snapshots) -> None:
+    def pass_ten_seconds(call: ScriptCall[Any]) -> None:
+        if call.script == "changes":
+            for key in default_client.keys("*:marker:*"):
+                default_client.pexpire(key, default_client.pttl(key) - 10_000)
+
+    fill("cancel")
+    dead_letter_all()
+    [key] = default_client.keys("*:changes:*")
+    finished = [b"F%016d%032x" % (number, number) for number in range(2500)]
+    default_client.rpush(key, *finished)  # As if the relay were several pages behind.
+
+    with before_each_call(pass_ten_seconds):
+        assert get_queue().redrive() == 6
+
+    assert restore_groups(snapshots) == FULL
+
+
 @ON_POSTGRESQL
 def test_search_of_a_long_group_opens_one_connection() -> None:
     message_id = publish_range(2100)[1]
