@@ -185,8 +185,12 @@ def test_single_thread_runs_new_tasks_after_one_attempt(shop):
     shop.answer("ok", 5)
     assert worker.wait() == 0
     assert shop.count("charged") == 1
-    shop.site.burst()
+    shop.site.call("mail.enqueue()")
+    earlier = len(shop.read())
+    shop.site.burst("--processes=1")
     assert shop.count("shipped") == 5
+    events = [line.split()[0] for line in shop.read()[earlier:]]
+    assert events.index("mail") < events.index("retry")
 
 
 @pytest.fixture

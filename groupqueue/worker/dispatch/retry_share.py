@@ -75,7 +75,7 @@ class RetryShare:
     def offer_turns(self, client: ShardClient) -> int:
         """Return how many retries a fetch from a shard may claim."""
         if not self.is_active and not self._ended:
-            return 1
+            return 0 if self._rests else 1  # See `start_resting`.
         turns = self._count_free_turns()
         if turns == UNLIMITED_TURNS:
             return turns
@@ -117,6 +117,10 @@ class RetryShare:
     def is_resting(self) -> bool:
         """Whether a turn is being left to other work."""
         return bool(self._rests)
+
+    def start_resting(self) -> None:
+        """Let other work go first in a new process, whose predecessor a retry may have ended."""
+        self._rests.append(time.monotonic() + MIN_REST_SECONDS)
 
     def end_rests(self) -> None:
         """Make the resting turns available, because no other work is due."""
