@@ -471,6 +471,6 @@ def _decode_state(reply: Any) -> _State:
         explanation.group,
         is_paused=record.rpartition(b"\n")[2].startswith(b"paused"),
         is_stopped=explanation.stopped_since is not None,
-        is_dead_lettering=bool(fields["doomed"]),
+        is_dead_lettering=bool(fields["cascade"]),
         is_head_cancelled=expires_ms == CANCELLED_EXPIRY,
     )

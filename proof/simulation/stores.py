@@ -123,15 +123,15 @@ def read_shard(primary: Primary, prefix: str) -> Contents:
 def _list_messages(keys: Mapping[str, Any]) -> Iterator[Stored]:
     tiers = _to_dict(keys.get("prio"))
     widths = _to_dict(keys.get("wide"))
-    dooms = _to_dict(keys.get("doomed"))
+    cascades = _to_dict(keys.get("doomed"))
     for name, elements in keys.items():
         if name.startswith("q:"):
             queue = name.removeprefix("q:")
             group, _, _subgroup = queue.partition("\xff")
             width = int(widths.get(group, 0))
-            doomed_count, failed_head = dooms.get(queue, "0 -").split()
+            cascade_count, failed_head = cascades.get(queue, "0 -").split()
             for index, element in enumerate(elements):
-                head = failed_head if index < int(doomed_count) else ""
+                head = failed_head if index < int(cascade_count) else ""
                 yield _parse(element, group, tiers.get(queue, ""), width=width, failed_head=head)
 
     scheduled = _to_dict(keys.get("scheduled:data"))

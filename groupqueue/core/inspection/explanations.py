@@ -137,8 +137,8 @@ def decode_explanation(reply: Any, shard: int | None = None, registry: Any = Non
         if pause.topic == view.paused_topic and (view.state == "parked" or view.started):
             reason += f" by {pause.user}" if pause.user else ""
             reason += f": {pause.reason}" if pause.reason else ""
-    if fields["doomed"]:
-        count, _, head_id = decode_text(fields["doomed"]).partition(" ")
+    if fields["cascade"]:
+        count, _, head_id = decode_text(fields["cascade"]).partition(" ")
         reason += (
             f"; {count} of the group's messages will be dead-lettered along with message {head_id}"
         )

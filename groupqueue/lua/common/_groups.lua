@@ -177,7 +177,7 @@ end
 --@include clear_halt
 --@include release_slot
 --@include keep_width_if_active
---@include reduce_or_clear_doom
+--@include reduce_or_clear_cascade
 local function clear_group_state(shard, group, tier)
   redis.call("DEL", shard.prefix .. ":lock:" .. group, shard.prefix .. ":batch:" .. group,
     shard.prefix .. ":blame:" .. group)
@@ -193,5 +193,5 @@ local function clear_group_state(shard, group, tier)
   if not has_subgroups then redis.call("HDEL", shard.prefix .. ":prio", group) end
   local remaining = 0
   release_slot(shard, group, remaining) -- Unconditional, because a manual edit may have cleared the `wide` flag.
-  reduce_or_clear_doom(shard, group) -- Without a count, this ends any dead-lettering of the whole group.
+  reduce_or_clear_cascade(shard, group) -- Without a count, this ends any dead-lettering of the whole group.
 end

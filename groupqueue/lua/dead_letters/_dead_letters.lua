@@ -80,7 +80,7 @@ end
 --@include try_read
 --@include clear_head_state
 --@include dead_letter
---@include reduce_or_clear_doom
+--@include reduce_or_clear_cascade
 --@include place_groups
 --@lazy record_removed
 --@lazy is_cancelled
@@ -115,12 +115,12 @@ local function dead_letter_remaining(shard, group, tier)
   if not depth then return false end
   local count, head_id = string.match(record, "^([1-9]%d*) (.*)$")
   if not count or depth == 0 then -- Only possible after a manual edit.
-    reduce_or_clear_doom(shard, group)
+    reduce_or_clear_cascade(shard, group)
     return false
   end
 
   if drop_cancelled(shard, group, tier) then -- It was in the same lease as the failed message.
-    reduce_or_clear_doom(shard, group, 1)
+    reduce_or_clear_cascade(shard, group, 1)
     return true
   end
 
@@ -136,9 +136,9 @@ local function dead_letter_remaining(shard, group, tier)
 
   record_removed(shard, group, elements, "dead")
   if moved < depth then
-    reduce_or_clear_doom(shard, group, moved)
+    reduce_or_clear_cascade(shard, group, moved)
   else
-    reduce_or_clear_doom(shard, group) -- The group is empty, so clear the mark whatever its count.
+    reduce_or_clear_cascade(shard, group) -- The group is empty, so clear the mark whatever its count.
   end
   shard.drop_budget = shard.drop_budget - moved
   place_groups(shard, { { group, tier, format_score(shard.now), depth - moved } })
@@ -147,7 +147,7 @@ local function dead_letter_remaining(shard, group, tier)
   return true
 end
 
---@define reduce_or_clear_doom
+--@define reduce_or_clear_cascade
 -- Subtract `removed` from the number of a group's messages awaiting dead-lettering. Clear the mark if the
 -- count reaches zero or `removed` is nil.
 -- `position` is the position of a single removed message (1 for the head). Messages beyond the count were
@@ -156,8 +156,8 @@ end
 --@include format_int
 --@include has_flag
 --@include set_flag
---@lazy record_doom
-local function reduce_or_clear_doom(shard, group, removed, position, is_redriven)
+--@lazy record_cascade
+local function reduce_or_clear_cascade(shard, group, removed, position, is_redriven)
   local key = shard.prefix .. ":doomed"
   local record = has_flag(shard, "doomed") and redis.call("HGET", key, group)
   if not record then return end
@@ -173,7 +173,7 @@ local function reduce_or_clear_doom(shard, group, removed, position, is_redriven
   -- mark stays there, because the messages still to come must be dead-lettered too. Only a redrive saves them.
   local no_failed_head = ""
   local unless_partial = not is_redriven
-  record_doom(shard, group, no_failed_head, unless_partial)
+  record_cascade(shard, group, no_failed_head, unless_partial)
   if redis.call("HLEN", key) == 0 then set_flag(shard, "doomed", false) end
 end
 

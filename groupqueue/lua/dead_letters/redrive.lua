@@ -29,7 +29,7 @@
 --@include increment_stat
 --@include clear_head_state
 --@include get_batch_size
---@include reduce_or_clear_doom
+--@include reduce_or_clear_cascade
 --@include wake_worker
 --@include watch_message
 --@include record_changes
@@ -245,17 +245,17 @@ end
 
 -- If the group is being dead-lettered, stop that when its failed head returns. Until then, `doomed` must also count the
 -- redriven messages, or some of those behind the failed head would run without it.
-local function update_doom(group)
+local function update_cascade(group)
   local record = has_flag(shard, "doomed") and redis.call("HGET", prefix .. ":doomed", group.name)
   if not record then return end
-  local doomed_count, head_id = string.match(record, "^(%d+) (.*)$")
+  local cascade_count, head_id = string.match(record, "^(%d+) (.*)$")
   local has_head = not head_id -- The record is corrupt, so clear it.
   for _, letter in ipairs(group.letters) do has_head = has_head or letter.id == head_id end
   if has_head then
     local is_redriven = true
-    reduce_or_clear_doom(shard, group.name, nil, nil, is_redriven) -- Without a count, this clears the record.
+    reduce_or_clear_cascade(shard, group.name, nil, nil, is_redriven) -- Without a count, this clears the record.
   else
-    redis.call("HSET", prefix .. ":doomed", group.name, format_int(doomed_count + #group.letters) .. " " .. head_id)
+    redis.call("HSET", prefix .. ":doomed", group.name, format_int(cascade_count + #group.letters) .. " " .. head_id)
   end
 end
 
@@ -311,7 +311,7 @@ local function redrive_group(group, due_ms)
     has_new_head = group.letters[1].ahead == 0
     insert_in_order(group)
     if has_new_head then replace_head(group.name) end
-    update_doom(group)
+    update_cascade(group)
   else
     redis.call("RPUSH", prefix .. ":q:" .. group.name, unpack(elements))
   end

@@ -17,7 +17,7 @@
 --@include dead_letter
 --@include clear_head_state
 --@include clear_halt
---@include reduce_or_clear_doom
+--@include reduce_or_clear_cascade
 --@include place_groups
 --@include wake_worker
 --@include read
@@ -59,7 +59,7 @@ end
 clear_head_state(shard, { group })
 redis.call("HDEL", prefix .. ":holders", group) -- Left by an expired lease.
 clear_halt(shard, group)
-reduce_or_clear_doom(shard, group, 1) -- If the whole group is being dead-lettered, one message fewer is left to move.
+reduce_or_clear_cascade(shard, group, 1) -- During a cascade, one message fewer is left to move.
 local remaining = redis.call("LLEN", prefix .. ":q:" .. group)
 place_groups(shard, { { group, tier, format_score(shard.now), remaining } })
 increment(prefix .. ":backlog", tier, "-1")

@@ -171,13 +171,13 @@ local function journal_finished(shard, id)
   for _, database in ipairs(durable.databases) do append_changes(shard, database, CHANGE_FINISHED, { id }) end
 end
 
---@define record_doom
+--@define record_cascade
 -- Journal that a group's remaining messages are being dead-lettered because the message `head_id` has failed. If
 -- `head_id` is "", journal that this has ended. The entry has the kind G, an id of zeros, and the detail
 -- "<head id> <group>".
 -- `unless_partial` skips a database that is still restoring the group, whose other rows must be dead-lettered too.
 --@include read_durable
-local function record_doom(shard, group, head_id, unless_partial)
+local function record_cascade(shard, group, head_id, unless_partial)
   local durable = read_durable(shard)
   if not durable then return end
   local entry = string.format("G%016d", shard.now_us) .. string.rep("0", ID_LENGTH) .. head_id .. " " .. group

@@ -112,10 +112,10 @@ end
 
 -- Mark a group's messages for dead-lettering, up to and including `row`. `staged_elements` is the element, or the
 -- list of elements, that is about to be appended to the group.
-local function restore_doom(row, staged_elements)
+local function restore_cascade(row, staged_elements)
   local staged_count = type(staged_elements) == "table" and #staged_elements or 1
-  local doomed_count = redis.call("LLEN", prefix .. ":q:" .. row.group) + staged_count
-  redis.call("HSET", prefix .. ":doomed", row.group, format_int(doomed_count) .. " " .. row.failed_head_id)
+  local cascade_count = redis.call("LLEN", prefix .. ":q:" .. row.group) + staged_count
+  redis.call("HSET", prefix .. ":doomed", row.group, format_int(cascade_count) .. " " .. row.failed_head_id)
   set_flag(shard, "doomed", true)
 end
 
@@ -129,7 +129,7 @@ local function restore_queued(lost)
       local index = stage_message(staged, row.group, row.tier, row.element)
       if is_first_of_group and row.due then staged.holds[index] = tonumber(row.due) end
       if row.width then staged.widths[index] = row.width end
-      if row.failed_head_id then restore_doom(row, staged.elements[index]) end
+      if row.failed_head_id then restore_cascade(row, staged.elements[index]) end
     end
   end
   append(shard, staged, arrival)

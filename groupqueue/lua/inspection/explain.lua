@@ -13,7 +13,7 @@
 --   stopped        "<ms> <reason>" if the queue is stopped, or ""
 --   topic_pauses   see read_topic_pauses in operations/_topic_pauses.lua
 --   queue_free_us  when the queue's rate limit allows the next message, or ""
---   doomed         "<messages awaiting dead-lettering> <id of the failed head>", or ""
+--   cascade        "<messages awaiting dead-lettering> <id of the failed head>", or ""
 --   details        the time, topic and traceback of the head's last failure, or ""
 --   cutoff         identifies the group's current messages for `purge_to_cutoff`
 --   last_token     the shard's latest fencing token, or ""
@@ -103,7 +103,7 @@ return flatten({
   stopped = read_flagged_field(shard, "stopped", "meta", "stopped"),
   topic_pauses = read_topic_pauses(shard),
   queue_free_us = get_next_allowed_us(shard, WHOLE_QUEUE),
-  doomed = read_flagged_field(shard, "doomed", "doomed", group),
+  cascade = read_flagged_field(shard, "doomed", "doomed", group),
   details = redis.call("HGET", prefix .. ":details", group) or "",
   cutoff = format_purge_cutoff(cutoff),
   last_token = try_read("GET", prefix .. ":fence") or "",

@@ -9,7 +9,7 @@
 --   left_ms      the PTTL of its lock
 --   holder       the worker that last claimed it, unless that lease was settled
 --   holds_until  when its head is due, if that is a holding message: one that was published with `hold`
---   doomed       "<count> <id of the failed head>" while its first `count` messages await dead-lettering
+--   cascade      "<count> <id of the failed head>" while its first `count` messages await dead-lettering
 --   width        for a concurrent group, how many messages may be in flight, each in a subgroup
 --   slot         for a subgroup, its slot state: its score in `places:<parent>`
 
@@ -75,7 +75,7 @@ local function check_leftovers(state, add_fault)
   add_if_set("unhandled", state.unhandled)
   add_if_set("details", state.details)
   add_if_set("holders", state.holder)
-  add_if_set("doomed", state.doomed)
+  add_if_set("doomed", state.cascade)
   add_if_set("places", state.slot)
   add_if_set("wide", is_drained and state.width)
   add_if_set("paused", state.is_halted) -- A pause is an operator's setting, but a halt belongs to a message.
@@ -137,7 +137,7 @@ end
 -- Return whether a group can be claimed before its holding head is due.
 local function is_due_too_early(state)
   if not state.holds_until or state.is_leased then return false end
-  if state.doomed then return false end -- Holds are ignored while a group is being dead-lettered.
+  if state.cascade then return false end -- Holds are ignored while a group is being dead-lettered.
   return tonumber(state.due) < state.holds_until
 end
 
@@ -209,10 +209,10 @@ local function check_group_controls(state, add_fault)
     add_fault("bad-rate", string.sub(state.rate, 1, MAX_FAULT_DETAIL))
   end
   -- If the group is empty, check_leftovers reports this record instead.
-  if state.doomed and state.depth > 0 then
-    local doomed_count = tonumber(string.match(state.doomed, "^([1-9]%d*) "))
-    if not doomed_count or doomed_count > state.depth then
-      add_fault("bad-doom", string.sub(state.doomed, 1, MAX_FAULT_DETAIL) .. "; " .. format_int(state.depth))
+  if state.cascade and state.depth > 0 then
+    local cascade_count = tonumber(string.match(state.cascade, "^([1-9]%d*) "))
+    if not cascade_count or cascade_count > state.depth then
+      add_fault("bad-doom", string.sub(state.cascade, 1, MAX_FAULT_DETAIL) .. "; " .. format_int(state.depth))
     end
   end
 end

@@ -13,7 +13,7 @@
 --@include has_flag
 --@include is_timestamp
 --@include is_valid_due_time
---@include reduce_or_clear_doom
+--@include reduce_or_clear_cascade
 --@include get_tier
 --@include get_expected_slot
 --@include clear_group_state
@@ -68,11 +68,11 @@ local function repair_controls(shard, state, has_fault)
   end
   if has_fault["bad-doom"] then
     -- The record is "<count> <id of the failed head>": the first `count` messages await dead-lettering.
-    local head_id = string.match(state.doomed, "^[1-9]%d* (.*)$")
+    local head_id = string.match(state.cascade, "^[1-9]%d* (.*)$")
     if head_id then -- The record is well-formed, but counts more messages than the group has.
       redis.call("HSET", prefix .. ":doomed", group, format_int(state.depth) .. " " .. head_id)
     else
-      reduce_or_clear_doom(shard, group) -- Without a count, this deletes the record.
+      reduce_or_clear_cascade(shard, group) -- Without a count, this deletes the record.
     end
   end
 end

@@ -94,7 +94,7 @@ local function read_hash_entries(prefix, group)
     details = field("details"),
     holder = field("holders"),
     paused = field("paused"),
-    doomed = field("doomed"),
+    cascade = field("doomed"),
     rate = field("rates"),
     width = field("wide"),
   }

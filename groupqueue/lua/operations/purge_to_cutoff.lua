@@ -26,7 +26,7 @@
 --@include delete_scheduled
 --@include clear_head_state
 --@include clear_halt
---@include reduce_or_clear_doom
+--@include reduce_or_clear_cascade
 --@include place_groups
 --@include wake_worker
 --@include is_repeated
@@ -148,7 +148,7 @@ local function delete_covered(covered)
   clear_halt(shard, group)
   -- If the group is being dead-lettered, `doomed` counts its first messages that have yet to be moved. Subtract the
   -- deleted messages, so that later messages aren't dead-lettered in their place.
-  reduce_or_clear_doom(shard, group, covered)
+  reduce_or_clear_cascade(shard, group, covered)
 
   local due = format_score(shard.now)
   local remaining = current.depth - covered

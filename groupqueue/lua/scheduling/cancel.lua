@@ -16,7 +16,7 @@
 --@include increment_stat
 --@include clear_head_state
 --@include delete_scheduled
---@include reduce_or_clear_doom
+--@include reduce_or_clear_cascade
 --@include place_groups
 --@include wake_worker
 --@include is_repeated
@@ -84,7 +84,7 @@ local function cancel_holding(group)
   redis.call("LREM", list, 1, element)
   increment(prefix .. ":backlog", tier, "-1")
   -- If the message was waiting to be dead-lettered with its group, one fewer is waiting.
-  reduce_or_clear_doom(shard, group, 1, position)
+  reduce_or_clear_cascade(shard, group, 1, position)
   finish_cancellation()
   if is_head then
     clear_head_state(shard, { group })

@@ -34,7 +34,7 @@
 --@include get_tier
 --@include clear_head_state
 --@include clear_halt
---@include reduce_or_clear_doom
+--@include reduce_or_clear_cascade
 --@include place_groups
 --@include wake_worker
 --@include delete_scheduled
@@ -206,7 +206,7 @@ local function remove_from_group(position, element, depth)
   local direction = position > depth / 2 and "-1" or "1" -- Search from the nearer end.
   redis.call("LREM", list, direction, element)
   increment(prefix .. ":backlog", tier, "-1")
-  reduce_or_clear_doom(shard, lease_name, 1, position) -- The message may have been waiting to be dead-lettered.
+  reduce_or_clear_cascade(shard, lease_name, 1, position) -- The message may have been waiting to be dead-lettered.
   if is_behind then return end
   clear_head_state(shard, { lease_name })
   redis.call("HDEL", prefix .. ":holders", lease_name) -- Left by an expired lease.

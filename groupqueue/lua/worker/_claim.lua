@@ -201,7 +201,7 @@ local function claim_once(shard, request, leases, is_first_pass)
   local retries = request.retries
   if retries and retries.budget <= 0 then return 0, false end -- The picker may lack the groups behind the retries.
   -- Counting deliveries in bulk takes two commands, so it only pays for three or more groups. It also happens after
-  -- the loop, which is too late for concurrent groups, for turns, and for batches, which only a first delivery may have.
+  -- the loop, which is too late for concurrent groups, turns, and batches, which only a first delivery may have.
   request.counts_in_bulk = request.max_groups > 2 and request.batch == 1 and not request.needs_checks and not retries
 
   local new_rows = {}

@@ -25,9 +25,9 @@ local function get_lease_limit(shard, request, group, tier)
     return 0
   end
   if has_flag(shard, "doomed") then
-    -- A group is doomed if its messages must follow a failed head to the dead letters. Each claim moves some of them.
-    local was_doomed = dead_letter_remaining(shard, group, tier)
-    if was_doomed then return 0 end
+    -- In a cascade, a group's messages follow a failed head to the dead letters. Each claim moves some of them.
+    local had_cascade = dead_letter_remaining(shard, group, tier)
+    if had_cascade then return 0 end
   end
   local rate = get_rate(shard, owner, request.group_rate)
   local limit = request.batch

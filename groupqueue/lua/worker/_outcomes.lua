@@ -80,7 +80,7 @@ end
 --@include is_cancelled
 --@lazy record_outage
 --@lazy record_snooze
---@lazy record_doom
+--@lazy record_cascade
 --@lazy isolate_unfinished
 --@lazy add_suspect
 --@lazy park_for_pause
@@ -188,20 +188,20 @@ function outcomes.dead_group(shard, settlement)
   -- In a batch, the failed message may differ from settlement.id, which is the first leased message.
   local id = string.sub(redis.call("LINDEX", shard.prefix .. ":q:" .. settlement.group, 0), 1, ID_LENGTH)
   -- The messages that follow a subgroup's head wait in its parent's list.
-  local doomed_group = get_parent_group(settlement.group) or settlement.group
-  local remaining = try_read("LLEN", shard.prefix .. ":q:" .. doomed_group) or 0
-  if doomed_group == settlement.group then remaining = remaining - 1 end -- Don't count the head.
+  local cascade_group = get_parent_group(settlement.group) or settlement.group
+  local remaining = try_read("LLEN", shard.prefix .. ":q:" .. cascade_group) or 0
+  if cascade_group == settlement.group then remaining = remaining - 1 end -- Don't count the head.
   if remaining <= 0 then return outcomes.dead(shard, settlement) end
 
   -- Journal this first, so that the head is never restored as a dead letter while the rest would run.
-  record_doom(shard, doomed_group, id)
+  record_cascade(shard, cascade_group, id)
   local popped, due = outcomes.dead(shard, settlement)
   local has_halted_instead = popped == 0
   if has_halted_instead then
-    record_doom(shard, doomed_group, "") -- An empty id revokes the journal entry.
+    record_cascade(shard, cascade_group, "") -- An empty id revokes the journal entry.
   else
     -- Tell later claims how many messages to dead-letter, and which message caused it; see dead_letter_remaining.
-    redis.call("HSET", shard.prefix .. ":doomed", doomed_group, format_int(remaining) .. " " .. id)
+    redis.call("HSET", shard.prefix .. ":doomed", cascade_group, format_int(remaining) .. " " .. id)
     set_flag(shard, "doomed", true)
   end
   return popped, due

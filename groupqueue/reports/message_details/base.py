@@ -23,7 +23,7 @@ State = Literal[
     "waiting", "running", "retrying", "halted", "scheduled", "dead", "outbox", "rejected", "kept",
     "handled", "declined", "superseded", "expired", "cancelled", "duplicate", "unknown",
 ]  # fmt: skip
-AttemptOutcome = Literal["", "succeeded", "declined", "cancelled", "failed"]
+RecordedOutcome = Literal["", "succeeded", "declined", "cancelled", "failed"]
 
 _CANCELLABLE = ("waiting", "retrying", "halted", "scheduled", "outbox", "rejected", "kept")
 _UNQUEUED_ACTIONS = {
@@ -62,7 +62,7 @@ class TaskAttempt:
     started_at: datetime.datetime | None = None
     ended_at: datetime.datetime | None = None
     worker: str = ""
-    outcome: AttemptOutcome = ""
+    outcome: RecordedOutcome = ""
     exception: str = ""
     error: str = ""
     """The exception's class and message, such as "SoldOut: no seats are left"."""

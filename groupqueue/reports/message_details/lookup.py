@@ -54,8 +54,8 @@ from groupqueue.outbox.backlog import find_row, find_unfinished
 from groupqueue.outbox.row_inspector import OutboxRow, OutboxUnavailable, list_rows
 from groupqueue.queues import PartialQueue
 from groupqueue.reports.message_details.base import (
-    AttemptOutcome,
     MessageDetails,
+    RecordedOutcome,
     State,
     TaskAttempt,
 )
@@ -457,7 +457,7 @@ def _decode_attempts(record: TaskRecord, codec: Codec) -> tuple[TaskAttempt, ...
     return tuple(attempts)
 
 
-def _get_error_outcome(error: StoredError) -> AttemptOutcome:
+def _get_error_outcome(error: StoredError) -> RecordedOutcome:
     if error.is_cancelled:
         return "cancelled"
     return "declined" if error.is_expected else "failed"

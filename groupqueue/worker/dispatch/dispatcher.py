@@ -129,11 +129,7 @@ class Dispatcher:
             table, self._prefetch, on_finished=self._on_finished, on_loop_ended=on_loop_ended
         )
         self._retry_share = self.pool.retry_share
-        # A sync call that times out ends its process. But if a process only lives for a few calls,
-        # starting with a rest could starve the retries.
-        has_limit = options.max_messages or options.max_seconds or options.max_messages_per_child
-        if table.concurrency == 1 and not has_limit:
-            self._retry_share.start_resting()
+        self._retry_share.start_resting(options)
         self.window_sweeper = WindowSweeper(options)
         self._planner = Planner(
             table,

@@ -25,6 +25,7 @@ from groupqueue.worker.call import CallResult, HandlerCall
 from groupqueue.worker.dispatch.shard_client import ShardClient
 from groupqueue.worker.lease_table import LeaseTable
 from groupqueue.worker.leases import FINISHED
+from groupqueue.worker.options import WorkerOptions
 
 MIN_REST_SECONDS = 10.0
 # More than one, so that a service that answers now and then doesn't get every thread.
@@ -118,9 +119,12 @@ class RetryShare:
         """Whether a turn is being left to other work."""
         return bool(self._rests)
 
-    def start_resting(self) -> None:
-        """Let other work go first in a new process, whose predecessor a retry may have ended."""
-        self._rests.append(time.monotonic() + MIN_REST_SECONDS)
+    def start_resting(self, options: WorkerOptions) -> None:
+        """Let other work go first in a new process, since a sync timeout may have ended the last."""
+        # If each process only lives for a few calls, this could starve the retries.
+        has_limit = options.max_messages or options.max_seconds or options.max_messages_per_child
+        if self._table.concurrency == 1 and not has_limit:
+            self._rests.append(time.monotonic() + MIN_REST_SECONDS)
 
     def end_rests(self) -> None:
         """Make the resting turns available, because no other work is due."""

@@ -20,7 +20,7 @@ def explain(
     *,
     stopped: bytes = b"",
     queue_free_us: bytes = b"",
-    doomed: bytes = b"",
+    cascade: bytes = b"",
     details: bytes = b"",
     running_workers: Sequence[Any] = (),
     **overrides: Any,
@@ -34,7 +34,7 @@ def explain(
         holder=[],
         stopped=stopped,
         queue_free_us=queue_free_us,
-        doomed=doomed,
+        cascade=cascade,
         details=details,
         at_it=[*running_workers],
     )
@@ -68,7 +68,7 @@ def test_explanation_includes_state_and_reason():
         # Parked for longer than its rate limit requires.
         (PARKED | {"free_us": b"1796008021296999"}, "parked", "^postponed"),
         (PARKED | {"is_holding": 1}, "scheduled", "the group is blocked"),
-        ({"doomed": b"17 an-id"}, "due", "17 .*dead-lettered.* an-id"),
+        ({"cascade": b"17 an-id"}, "due", "17 .*dead-lettered.* an-id"),
         ({"queue_free_us": b"1796007992497000"}, "due", r"rate limit.* 1\.2 seconds"),
         ({"queue_free_us": b"1796007991296000"}, "due", "for a worker$"),
         (PARKED | {"queue_free_us": b"1796007992497000"}, "parked", "^postponed"),
