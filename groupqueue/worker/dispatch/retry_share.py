@@ -120,7 +120,7 @@ class RetryShare:
         return bool(self._rests)
 
     def start_resting(self, options: WorkerOptions) -> None:
-        """Let other work go first in a new process, since a sync timeout may have ended the last."""
+        """Let other work go first in a new process, which may replace one that timed out."""
         # If each process only lives for a few calls, this could starve the retries.
         has_limit = options.max_messages or options.max_seconds or options.max_messages_per_child
         if self._table.concurrency == 1 and not has_limit:
