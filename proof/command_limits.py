@@ -124,7 +124,7 @@ _BOUNDS: dict[str, Bound] = {
     "recover": _recover,
     "cancel": _at_most(50),
     "reschedule": _at_most(20),
-    "redrive": _per_argument(25, 1),
+    "redrive": _per_argument(25, 2),
     "drop": _at_most(0),
     "trim": _at_most(0),
     "pause": _at_most(0),

@@ -364,7 +364,7 @@ class TransitionChecker:
     def _order_redriven(self) -> None:
         states, elements = self.states, self.changes.removed_dead_letters
         by_group: dict[bytes, list[str]] = {}
-        for entry in dict.fromkeys(self.args[2:]):
+        for entry in dict.fromkeys(self.args[3:]):
             tracked = (
                 states.messages.get(get_message_id(elements[entry])) if entry in elements else None
             )

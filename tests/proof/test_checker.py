@@ -131,7 +131,7 @@ def expiring(requested_ms: int | str, stored_ms: int) -> tuple[History, bytes]:
 
 
 TRIMMED, DROPPED = ("XTRIM", "dead", 1, "MAXLEN", "=", 1), ("XDEL", "dead", 1, "2-0")
-REDRIVE = ("front", 1, "1-0"), [1]
+REDRIVE = ("front", "", 1, "1-0"), [1]
 RELEASE = ("release", ("g", "", "once"))
 SHORT_TTL, SHORT_TTL_ELEMENT = expiring(60_000, 60)
 UNWANTED_TTL, UNWANTED_TTL_ELEMENT = expiring("", 60)
