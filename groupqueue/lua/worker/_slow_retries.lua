@@ -16,8 +16,8 @@
 --   id         the head
 --   first_ms   the time of its first slow failure
 --   waited_ms  how long it has waited for its earlier turns
---   since_ms   when its current wait began, or 0
---   parked_ms  the group's score during that wait, or 0
+--   since_ms   when its current wait began or its last one ended, or 0
+--   parked_ms  the group's score during its current wait, or 0
 
 --@const SLOW_TTL_SECONDS "86400"
 -- As many as a fetch can claim. Workers offer this once the retries have stopped failing.
@@ -155,7 +155,8 @@ local function park_slow_retry(shard, group, tier, due_ms)
   if redis.call("EXISTS", shard.prefix .. ":lock:" .. group) == 1 then return false end -- See handle_damaged_group.
 
   local is_new_wait = record.parked_ms == 0 or record.parked_ms ~= due_ms
-  if is_new_wait then record.since_ms = math.floor(math.max(due_ms, record.first_ms)) end
+  -- A group that was put at the front of its tier can be due before its last wait ended.
+  if is_new_wait then record.since_ms = math.floor(math.max(due_ms, record.first_ms, record.since_ms)) end
   record.since_ms = math.min(record.since_ms, shard.now_ms) -- The clock may have moved backwards.
   record.parked_ms = (math.floor(shard.now_ms / PARKING_PERIOD_MS) + 2) * PARKING_PERIOD_MS
   if record.expires_ms > 0 then record.parked_ms = math.min(record.parked_ms, record.expires_ms) end
@@ -316,7 +317,7 @@ local function lease_retry(shard, request, group, tier, lease)
   retries.offered[group] = nil
   redis.call("ZREM", shard.prefix .. ":retries:" .. tier, group)
   record.waited_ms = record.waited_ms + math.max(0, shard.now_ms - record.since_ms)
-  record.since_ms = 0
+  record.since_ms = shard.now_ms
   record.parked_ms = 0
   write_slow_record(shard, group, record)
   local row = lease(shard, request, group, tier)

@@ -51,9 +51,9 @@ class Shard:
 
     def backdate(self, group: str, *, failing_ms: int = 0, waiting_ms: int = 0) -> None:
         """Move a retry's first failure and its due time into the past."""
-        message_id, first_ms, *others = self.client.hget(self.key("slow"), group).split()
+        message_id, first_ms, waited_ms, *_ = self.client.hget(self.key("slow"), group).split()
         due_ms = int(first_ms) - waiting_ms
-        record = b" ".join([message_id, b"%d" % (due_ms - failing_ms), *others])
+        record = b" ".join([message_id, b"%d" % (due_ms - failing_ms), waited_ms, b"0 0"])
         self.client.hset(self.key("slow"), group, record)
         self.client.zadd(self.key("ready:0"), {group: due_ms})
 
@@ -111,6 +111,19 @@ def test_recent_failure_passes_an_outage_for_a_limited_time(shard):
 
     assert shard.claim(turns=3) == ["overdue", "recent", "outage"]
     assert [decode_waited_ms(row) // HOUR_MS for row in shard.reply.rows] == [3, 0, 1]
+
+
+def test_recovered_retry_does_not_count_its_wait_twice(shard):
+    shard.add_retries("order")
+    shard.backdate("order", waiting_ms=HOUR_MS)
+    assert shard.claim(turns=1) == ["order"]
+    publish("mail", {}, group="backlog")
+    shard.client.zincrby(shard.key("ready:0"), -HOUR_MS, "backlog")
+
+    get_transport("default").recover("worker", 0)  # This puts it ahead of the backlog.
+
+    assert sorted(shard.claim(turns=1)) == ["backlog", "order"]
+    assert max(map(decode_waited_ms, shard.reply.rows)) // HOUR_MS == 1
 
 
 def test_tiers_share_the_turns_by_priority(shard):
