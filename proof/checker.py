@@ -297,7 +297,7 @@ class _RunChecker:
         max_attempts, max_crashes = self.limits.max_attempts, self.limits.max_crashes
         message_id, attempt = record.fields["id"], int(record.fields.get("attempt", 1))
         subject = f"message {message_id} of {format_group(lease.group)}"
-        if max_attempts is not None and attempt > max_attempts:
+        if max_attempts is not None and attempt - lease.outages > max_attempts:
             self.findings.report("I7", f"{subject} was handled in attempt {attempt}", lease.number)
         if max_crashes is None or message_id != lease.ids[0] or lease.crashes < max_crashes:
             return

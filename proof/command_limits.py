@@ -9,6 +9,7 @@ from typing import Protocol
 
 from proof import history
 from proof.history import Operation
+from proof.redrive_replies import MAX_UNSEEN
 
 FIXED_COST = 45
 """Fixed cost of a call: opening the shard and updating counters, flags and wake-up signals."""
@@ -20,8 +21,19 @@ PER_LEASE = 15
 PER_EFFECT = 12
 """Cost allowed for each effect (a recorded write).
 
-Dropping, dead-lettering, starting or promoting a message causes at least one effect.
+Dropping, dead-lettering, starting, promoting or parking a message causes at least one effect.
 """
+MAX_LINE_EFFECTS = 3000
+"""How many writes to the lines of retries are allowed for.
+
+A claim moves 500 retries and leases 400, with up to three writes each. `set_tier` moves 1,000
+with two writes each.
+"""
+PER_SLOW_FAILURE = 6
+PER_LINE = 5
+"""Cost of looking for a tier's retries and counting them."""
+PER_TURN = 4
+"""Cost of reading a waiting retry. The check of its slot counts as a deferral."""
 PER_DEFERRAL = 20
 """Cost of deferring a group that is due but cannot be claimed."""
 CANDIDATES, TIERS = 10, 5
@@ -39,20 +51,35 @@ class Bound(Protocol):
     def __call__(self, operation: Operation, /, *, has_costly_features: bool) -> int: ...
 
 
-def get_command_limit(operation: Operation, *, has_costly_features: bool) -> int:
+def get_command_limit(
+    operation: Operation, *, has_costly_features: bool, has_slow_failures: bool
+) -> int:
     """Return how many Redis commands an operation may run. Some scripts have no limit.
 
     `has_costly_features` is true if the shard has concurrent groups, rate limits or dead-lettered
     groups. An operation may then have to defer due groups and examine in-progress messages.
+    `has_slow_failures` is true once a worker has reported one. Claims then look for retries.
     """
     bound = _BOUNDS.get(operation.script)
     if bound is None or operation.error:
         return 10**9
+    line_effects = sum(effect.key.startswith(b"retries:") for effect in operation.effects)
+    excess_effects = max(0, line_effects - MAX_LINE_EFFECTS)
     return (
         FIXED_COST
-        + PER_EFFECT * len(operation.effects)
+        + PER_EFFECT * (len(operation.effects) - excess_effects)
+        + (_slow_retries(operation) if has_slow_failures else 0)
         + bound(operation, has_costly_features=has_costly_features)
     )
+
+
+def _slow_retries(operation: Operation) -> int:
+    if operation.script not in ("fetch", "claim"):
+        return 0
+    want = int(operation.args[3]) if operation.script == "fetch" else 1
+    turns = min(history.get_offered_turns(operation), want + 1)
+    failures = sum(settlement.is_slow for settlement in history.settlements(operation))
+    return PER_SLOW_FAILURE * failures + TIERS * (PER_LINE + PER_TURN * turns)
 
 
 def _fetch(operation: Operation, *, has_costly_features: bool) -> int:
@@ -107,6 +134,11 @@ def _recover(operation: Operation, *, has_costly_features: bool) -> int:  # noqa
     return 2 * MAX_HOLDERS + PER_SETTLEMENT * len(operation.effects)
 
 
+def _redrive(operation: Operation, *, has_costly_features: bool) -> int:  # noqa: ARG001
+    request = history.parse_redrive(operation)
+    return 25 * len(request.entries) + (MAX_UNSEEN if request.last_seen else 0)
+
+
 def _purge(operation: Operation, *, has_costly_features: bool) -> int:  # noqa: ARG001
     return PER_SETTLEMENT * (len(operation.args) + len(operation.effects))
 
@@ -124,7 +156,7 @@ _BOUNDS: dict[str, Bound] = {
     "recover": _recover,
     "cancel": _at_most(50),
     "reschedule": _at_most(20),
-    "redrive": _per_argument(25, 2),
+    "redrive": _redrive,
     "drop": _at_most(0),
     "trim": _at_most(0),
     "pause": _at_most(0),

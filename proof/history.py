@@ -12,14 +12,18 @@ import redis
 
 from groupqueue.core import calls
 from groupqueue.core.calls import FetchResult
+from groupqueue.core.calls.worker.lease_rows import LeaseRow
 from groupqueue.core.messages import ID_LENGTH, Envelope, EnvelopeOptions, Lease
 from proof.script_tracing import history_key
 
 _PAGE_SIZE = 1000
+_ISOLATED_MODE, _FIRST_TURNS_MODE = 2, 3
+_UNLIMITED_TURNS = 400
+_TURNS_REPLY_INDEX = 8
 
 
 class Effect(NamedTuple):
-    """A recorded write to a message list, lock, schedule, dead-letter stream or group width."""
+    """A recorded write to a list, lock, schedule, dead-letter stream, width or line of retries."""
 
     command: str
     key: bytes
@@ -81,6 +85,17 @@ class Settlement(NamedTuple):
     """Number of leased messages completed before the one that the outcome applies to."""
     value: bytes
     status: str
+
+    @property
+    def note(self) -> bytes:
+        """The text after the delay of a retry, crash or release."""
+        has_delay = self.outcome in ("retry", "crash", "release")
+        return self.value.partition(b" ")[2] if has_delay else b""
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether this reports a slow failure, whose retry must wait for a turn."""
+        return self.note in (b"slow", b"outage slow")
 
 
 class SentMessage(NamedTuple):
@@ -210,6 +225,35 @@ def leases(operation: Operation) -> list[Lease]:
     return decode_fetch(operation).leases
 
 
+def get_lease_rows(operation: Operation) -> list[LeaseRow]:
+    """Return the undecoded leases in the reply of a fetch or claim."""
+    return list(operation.reply[1 if operation.script == "fetch" else 0])
+
+
+def has_turn_limit(operation: Operation) -> bool:
+    """Return whether a call says how many retries of slow failures it accepts."""
+    return _get_mode(operation) >= _FIRST_TURNS_MODE
+
+
+def get_offered_turns(operation: Operation) -> int:
+    """Return how many turns a fetch or claim may use."""
+    if has_turn_limit(operation):
+        return _get_mode(operation) - _FIRST_TURNS_MODE
+    return 0 if _get_mode(operation) == _ISOLATED_MODE else _UNLIMITED_TURNS
+
+
+def get_reported_turns(operation: Operation) -> int | None:
+    """Return how many turns a fetch has used according to its reply, or None if it doesn't say."""
+    if len(operation.reply) <= _TURNS_REPLY_INDEX:
+        return None
+    used, _waiting = operation.reply[_TURNS_REPLY_INDEX]
+    return int(used)
+
+
+def _get_mode(operation: Operation) -> int:
+    return int(operation.args[12]) if operation.script == "fetch" else 0
+
+
 def settlements(operation: Operation) -> list[Settlement]:
     """Return an operation's settlements with their status codes."""
     if operation.error:
@@ -283,6 +327,26 @@ def duplicates(operation: Operation) -> dict[int, str]:
     return calls.publish.publish("", _ENVELOPES_WITH_OPTIONS, publisher="", sequence=1).decode(
         operation.reply
     )
+
+
+class Redrive(NamedTuple):
+    """The arguments of a redrive."""
+
+    to_front: bool
+    last_seen: bytes
+    entries: list[bytes]
+
+
+def parse_redrive(operation: Operation) -> Redrive:
+    """Return the arguments of a redrive by name."""
+    position, last_seen, _count, *entries = operation.args
+    return Redrive(position == b"front", last_seen, entries)
+
+
+def parse_entry_id(entry: bytes) -> tuple[int, int]:
+    """Parse a stream entry id into a sortable tuple."""
+    ms, _, number = entry.partition(b"-")
+    return int(ms), int(number or 0)
 
 
 class Scheduled(NamedTuple):

@@ -30,6 +30,8 @@ class TrackedLease:
     """The message ids returned to the worker. Empty if the lease was never returned."""
     crashes: int = 0
     """The crash count of the first message, as returned to the worker."""
+    outages: int = 0
+    """How many of its failures were transient errors, which don't count towards its attempts."""
     is_suspect: bool = False
     """Whether the worker checked the evidence against the first message with `blame`."""
     ended_us: float = math.inf
@@ -49,8 +51,13 @@ class DeliveryCounts:
 
     deliveries: int = 0
     failures: int = 0
+    outages: int = 0
     crashes_at_stop: int | None = None
     """The crash count when the message's worker was asked to stop, until the next claim."""
+    slow_since_ms: int | None = None
+    """The time of the message's first slow failure, after which its deliveries may use turns."""
+    needs_turn: bool = False
+    """Whether they must use turns."""
 
     def undo_delivery(self) -> None:
         self.deliveries = max(0, self.deliveries - 1)
@@ -188,6 +195,7 @@ class Leases:
             count.deliveries, count.failures = lease.deliveries, lease.failures
         held.ids = [lease.id, *(message.id for message in lease.rest)]
         held.crashes = lease.crashes
+        held.outages = count.outages
         if lease.lane:
             self._acquire_slot(group, operation)
         return held
@@ -226,7 +234,7 @@ class Leases:
             self._over_capacity.discard(parent)
             self._in_flight.pop(parent, None)
 
-    def count_settlement(self, settlement: Settlement) -> None:
+    def count_settlement(self, settlement: Settlement, at_us: int) -> None:
         """Update the first message's counters after an accepted settlement."""
         group, outcome = settlement.group, settlement.outcome
         if outcome in ("ack", "dead", "dead_group"):
@@ -238,11 +246,22 @@ class Leases:
             self.counts[group].undo_delivery()
         elif outcome != "crash" and not (outcome == "halt" and settlement.value == b"poison"):
             self.counts[group].failures += 1
+        count = self.counts[group]
+        if outcome == "retry" and settlement.note in (b"outage", b"outage slow"):
+            count.outages += 1
+        if settlement.is_slow:
+            count.slow_since_ms = count.slow_since_ms or at_us // 1000
+            # A release stores no error, and a shard without errors ignores slow failures.
+            count.needs_turn = count.needs_turn or outcome != "release"
+        elif outcome == "halt" or settlement.note == b"snooze":
+            count.slow_since_ms = None
+            count.needs_turn = False
 
     def start(self, parent: bytes, group: bytes) -> None:
         """Move a message's counters from its concurrent group to its subgroup when it starts."""
         if parent in self.counts:
             self.counts[group] = self.counts.pop(parent)
+            self.counts[group].needs_turn = False  # The record of a slow failure doesn't move.
 
 
 class LeaseEndRule:
@@ -265,4 +284,6 @@ class LeaseEndRule:
                 return is_named and args[1] in (b"", b"%d" % held.token)
             case "purge":
                 return parent in args[3:] or held.group in args[3:]
+            case "purge_to_cutoff":
+                return parent == args[0] and args[3] == b"delete"
         return operation.script == "repair"

@@ -6,16 +6,15 @@ from dataclasses import dataclass
 
 from groupqueue.core.messages import split_element, split_subgroup
 from proof import history
-from proof.history import Operation, SentMessage, get_message_id
+from proof.history import Operation, SentMessage, get_message_id, parse_entry_id
 from proof.lease_model import Leases
 from proof.order_model import Changes, ExpectedOrder, Lists, Move
+from proof.redrive_replies import MAX_REDRIVE_DEPTH
 from proof.violations import Findings, format_group
 
 WAITING, SCHEDULED, DEAD, DONE, LOST = "waiting", "scheduled", "dead", "done", "lost"
 CLOCK_TOLERANCE_US = 1_000_000
 """Tolerance for the expiry of dedup keys, because server clocks may differ."""
-MAX_REDRIVE_DEPTH = 1000
-"""How many waiting messages a redrive compares its dead letters with."""
 
 
 @dataclass(slots=True, eq=False)
@@ -76,7 +75,7 @@ class MessageStates:
 class TransitionChecker:
     """Checks the state transitions of one operation.
 
-    `ended` maps the ids of the messages that the operation settled to their new states.
+    `ended` maps the ids of the messages that the operation settled or purged to their new states.
     """
 
     def __init__(self, states: MessageStates, operation: Operation, ended: dict[str, str]) -> None:
@@ -95,6 +94,7 @@ class TransitionChecker:
                 states.order.forget(message_id)
         published = self._check_publish()
         removed = self._check_moves(published)
+        self._check_expired(removed)
         for move in removed.values():
             self._check_removed(move)
         for message_id, state in self.ended.items():
@@ -103,7 +103,7 @@ class TransitionChecker:
         for message_id, dead_letter in changes.dead_letters.items():
             states.dead_letters[dead_letter.entry] = message_id
             if message_id not in states.front_redriven:
-                states.dead_orders[message_id] = _parse_entry_id(dead_letter.entry)
+                states.dead_orders[message_id] = parse_entry_id(dead_letter.entry)
             if message_id not in removed or removed[message_id].element != dead_letter.element:
                 self._report("I1", f"message {message_id} was dead-lettered but not removed")
             elif dead_letter.group != split_subgroup(removed[message_id].group)[0]:
@@ -227,12 +227,12 @@ class TransitionChecker:
             self._report("I1", f"message {move.id} changed when joining {format_group(group)}")
 
     def _check_moved(self, source: Move, joined: Move) -> None:
-        """Check that a message was moved only by a redrive or into a subgroup."""
+        """Check that a message was moved only by a redrive or a purge, or into a subgroup."""
         parent, message_id = split_subgroup(joined.group)
         is_start = parent == source.group and message_id.decode(errors="replace") == source.id
         if is_start and self.script in ("fetch", "claim"):
             self._check_started(source, joined.group)
-        elif self.script != "redrive" or source.group != joined.group:
+        elif self.script not in ("redrive", "purge_to_cutoff") or source.group != joined.group:
             text = f"{self.script} moved message {source.id} of {format_group(source.group)}"
             self._report("I3", text)
 
@@ -249,6 +249,31 @@ class TransitionChecker:
         states.leases.start(parent, group)
 
     # Removed messages ---------------------------------------------------------------------
+
+    def _check_expired(self, removed: dict[str, Move]) -> None:
+        """Check that a fetch reports its expired messages, with the errors of failed heads."""
+        if self.script != "fetch" or self.operation.error:
+            return
+        expired = [
+            move
+            for move in removed.values()
+            if move.id not in self.ended and self._get_removal_state(move) == "expired"
+        ]
+        reported = history.decode_fetch(self.operation).expired
+        errors = {message.id: message.error for message in reported}
+        expired_ids = sorted(move.id for move in expired)
+        if sorted(message.id for message in reported) != expired_ids:
+            self._report("I1", f"fetch reported {sorted(errors)} as expired, not {expired_ids}")
+            return
+        seen_groups = set()
+        for move in expired:
+            is_head = move.group not in seen_groups
+            seen_groups.add(move.group)
+            tracked = self.states.messages.get(move.id)
+            if errors[move.id] and not (tracked and tracked.deliveries):
+                self._report("I1", f"message {move.id} expired with another message's error")
+            if not errors[move.id] and is_head and self.states.leases.counts[move.group].failures:
+                self._report("I1", f"message {move.id} expired without its last error")
 
     def _check_removed(self, move: Move) -> None:
         state = self.ended.get(move.id) or self._get_removal_state(move)
@@ -308,9 +333,9 @@ class TransitionChecker:
         max_age_ms, max_count = self.args
         remaining = self.states.lists.dead
         oldest = next(iter(remaining), None)
-        if oldest is not None and _parse_entry_id(oldest) < _parse_entry_id(entry):
+        if oldest is not None and parse_entry_id(oldest) < parse_entry_id(entry):
             return False
-        is_too_old = max_age_ms and _parse_entry_id(entry)[0] < self.at_us // 1000 - int(max_age_ms)
+        is_too_old = max_age_ms and parse_entry_id(entry)[0] < self.at_us // 1000 - int(max_age_ms)
         return bool(is_too_old or (max_count and len(remaining) >= int(max_count)))
 
     def _unschedule(self, message_id: str, group: bytes) -> None:
@@ -364,14 +389,15 @@ class TransitionChecker:
     def _order_redriven(self) -> None:
         states, elements = self.states, self.changes.removed_dead_letters
         by_group: dict[bytes, list[str]] = {}
-        for entry in dict.fromkeys(self.args[3:]):
+        request = history.parse_redrive(self.operation)
+        for entry in dict.fromkeys(request.entries):
             tracked = (
                 states.messages.get(get_message_id(elements[entry])) if entry in elements else None
             )
             if tracked is not None:
                 by_group.setdefault(tracked.group, []).append(tracked.id)
         for group, message_ids in by_group.items():
-            if self.args[0] == b"front":
+            if request.to_front:
                 self._order_in_front(group, message_ids)
             else:
                 states.front_redriven.difference_update(message_ids)
@@ -419,9 +445,3 @@ class TransitionChecker:
 
     def _report(self, invariant: str, text: str, *, count: str = "") -> None:
         self.states.findings.report(invariant, text, self.number, count=count)
-
-
-def _parse_entry_id(entry: bytes) -> tuple[int, int]:
-    """Parse a stream entry id into a sortable tuple."""
-    ms, _, number = entry.partition(b"-")
-    return int(ms), int(number)

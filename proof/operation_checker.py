@@ -10,6 +10,9 @@ from proof.command_limits import get_command_limit
 from proof.history import Operation, Settlement
 from proof.lease_model import LeaseEndRule, Leases, TrackedLease
 from proof.message_states import DEAD, DONE, MessageStates, TransitionChecker
+from proof.purge_model import predict_purge
+from proof.redrive_replies import check_redrive
+from proof.retry_turns import check_turns
 from proof.violations import Findings, format_group
 
 CALL_RETENTION_US = 590_000_000
@@ -33,6 +36,7 @@ class OperationChecker:
         """The sequence number and time of each publisher's last call."""
         self.abandoned_fetches: dict[bytes, tuple[int, int]] = {}
         """The number of each worker's last abandoned fetch, and when it was abandoned."""
+        self.has_slow_failures = False
         self._last_number = 0
         self._has_costly_features = False
         """Whether the shard has had concurrent groups, rate limits or dead-lettered groups."""
@@ -47,7 +51,11 @@ class OperationChecker:
             self.findings.report("I8", f"{script} failed after writing: {operation.error}", number)
         _Step(self, operation).run()
         self._has_costly_features = self._has_costly_features or _enables_costly_feature(operation)
-        limit = get_command_limit(operation, has_costly_features=self._has_costly_features)
+        limit = get_command_limit(
+            operation,
+            has_costly_features=self._has_costly_features,
+            has_slow_failures=self.has_slow_failures,
+        )
         if operation.commands > limit:
             text = f"{script} called {operation.commands} commands; the limit is {limit}"
             self.findings.report("I9", text, number)
@@ -61,7 +69,7 @@ class _Step:
         self.leases, self.states = checker.leases, checker.states
         self.script, self.args, self.at_us = operation.script, operation.args, operation.at_us
         self.ended: dict[str, str] = {}
-        """The new state of each message that an accepted settlement removes, by id."""
+        """The new state of each message that an accepted settlement or a purge removes, by id."""
         self.settled: set[bytes] = set()
         """Groups whose settlements were accepted."""
         self.rejected: set[bytes] = set()
@@ -77,6 +85,7 @@ class _Step:
             self._renew()
             self._extend()
             self._blame()
+            self._purge_to_cutoff()
         self._check_rejected()
         may_end = LeaseEndRule(self.operation, self.settled)
         self._uncount_released(may_end)
@@ -85,12 +94,16 @@ class _Step:
             self.states.lists.apply(effect, self.operation.number, transitions.changes)
             self.leases.apply(effect, self.operation, may_end)
         transitions.check()
+        for text in check_redrive(self.operation, self.states.lists, transitions.changes):
+            self._report("I3", text)
         self._check_ended()
         granted = history.leases(self.operation)
         if granted:
             self._check_abandoned()
         for lease in granted:
             self._check_delivery(lease)
+        for text in check_turns(self.operation, self.leases.counts):
+            self._report("I7", text)
         self._apply_controls()
 
     # Settling ------------------------------------------------------------------------------
@@ -112,7 +125,9 @@ class _Step:
             self._expect_dead_letters(group, done)
         if settlement.outcome == "halt":
             self.checker.holds.setdefault(group, set()).add("halted")
-        self.leases.count_settlement(settlement)
+        if settlement.is_slow:
+            self.checker.has_slow_failures = True
+        self.leases.count_settlement(settlement, self.at_us)
 
     def _check_settlement(self, settlement: Settlement, ids: list[str], done: int) -> None:
         """Check that an accepted settlement matches the lease's token and messages."""
@@ -342,6 +357,26 @@ class _Step:
         self._end_halts(lambda group: bool({group, split_subgroup(group)[0]} & purged))
         for group in purged:
             self.states.pending_dead_letters.pop(group, None)
+
+    def _purge_to_cutoff(self) -> None:
+        """Record which messages the call must delete, and whether it pauses their group."""
+        if self.script != "purge_to_cutoff":
+            return
+        group, _cutoff, key, _leased = self.args
+        if key in self.checker.calls:  # A repeat must delete nothing.
+            return
+        lists, holds = self.states.lists, self.checker.holds
+        is_halted = "halted" in holds.get(group, ())
+        purge = predict_purge(self.operation, lists, self.leases, is_halted=is_halted)
+        if purge.deleted_ids:
+            self.checker.calls[key] = (1, self.at_us)
+        self.ended |= dict.fromkeys(purge.deleted_ids, "purged")
+        losing_head = {name for name in lists.groups if lists.ids(name, 1)[0] in purge.deleted_ids}
+        for name in losing_head:
+            self.leases.counts.pop(name, None)
+        self._end_halts(lambda name: name in losing_head)
+        if purge.pauses:
+            holds[group] = {"paused"}
 
     def _end_halts(self, matches: Callable[[bytes], bool]) -> None:
         """Clear the halted state of matching groups. Paused groups stay paused."""

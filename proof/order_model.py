@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import NamedTuple
 
+from groupqueue.core.messages import ID_LENGTH
 from proof.history import Effect, get_message_id
 from proof.violations import Findings, format_group
 
@@ -30,6 +31,8 @@ class DeadLetter(NamedTuple):
     element: bytes
     group: bytes
     reason: bytes
+    cause_id: str
+    """The failed message that this one followed to the dead letters, or an empty string."""
 
 
 @dataclass(slots=True)
@@ -64,6 +67,8 @@ class Lists:
         self.groups: dict[bytes, deque[bytes]] = {}
         self.dead: dict[bytes, bytes] = {}
         """Dead-lettered elements by entry id, oldest first."""
+        self.all_dead_letters: dict[bytes, DeadLetter] = {}
+        """Dead letters by entry id, including those that have been removed."""
         self.scheduled: dict[str, bytes] = {}
         """The contents of the `scheduled:data` hash."""
 
@@ -121,7 +126,10 @@ class Lists:
         if effect.command == "XADD":
             fields = dict(zip(effect.arguments[1::2], effect.arguments[2::2], strict=True))
             element = fields[b"element"]
-            dead_letter = DeadLetter(effect.reply, element, fields[b"group"], fields[b"reason"])
+            reason, error = fields[b"reason"], fields.get(b"error", b"")
+            cause_id = get_message_id(error[-ID_LENGTH:]) if reason == b"group" else ""
+            dead_letter = DeadLetter(effect.reply, element, fields[b"group"], reason, cause_id)
+            self.all_dead_letters[dead_letter.entry] = dead_letter
             self.dead[dead_letter.entry] = element
             changes.dead_letters[get_message_id(element)] = dead_letter
             return

@@ -6,7 +6,7 @@
 -- An effect is {command, key without the prefix, reply, remaining arguments...}. One is recorded for
 -- each command that may change a traced key. Multi-key commands produce one effect per key.
 local TRACED_KEYS = { dead = true, ["scheduled:data"] = true, wide = true }
-local TRACED_PREFIXES = { q = true, lock = true }
+local TRACED_PREFIXES = { q = true, lock = true, retries = true }
 local IS_READ = {
   EXISTS = true, GET = true, HEXISTS = true, HGET = true, HGETALL = true, HLEN = true, HMGET = true,
   HSCAN = true, LINDEX = true, LLEN = true, LRANGE = true, MGET = true, PTTL = true, TIME = true,

@@ -11,6 +11,7 @@ from functools import cache
 from typing import NoReturn
 
 from groupqueue import Delivery, Reject, Retry, handler
+from groupqueue.core.retries import SLOW_FAILURE_SECONDS
 from groupqueue.exceptions import Snooze
 from proof.event_log import Recorder
 from proof.soak.config import RunConfig, get_run_config
@@ -36,7 +37,7 @@ def handle(delivery: Delivery) -> None:
 async def handle_async(delivery: Delivery) -> None:
     """Handle one message in the event loop."""
     with _record_calls([delivery]):
-        await asyncio.sleep(_inject_fault(delivery))
+        await _process_async(delivery)
 
 
 @handler("proof.each", batch=10)
@@ -67,7 +68,7 @@ def handle_or_dead_letter(delivery: Delivery) -> None:
 async def handle_or_dead_letter_group(delivery: Delivery) -> None:
     """Handle a message, dead-lettering its whole group if the message exhausts its attempts."""
     with _record_calls([delivery]):
-        await asyncio.sleep(_inject_fault(delivery))
+        await _process_async(delivery)
 
 
 @contextlib.contextmanager
@@ -100,6 +101,22 @@ def _process(delivery: Delivery) -> None:
     seconds = _inject_fault(delivery)
     if seconds:
         time.sleep(seconds)
+        _raise_slow_failure(delivery)
+
+
+async def _process_async(delivery: Delivery) -> None:
+    seconds = _inject_fault(delivery)
+    await asyncio.sleep(seconds)
+    if seconds:
+        _raise_slow_failure(delivery)
+
+
+def _raise_slow_failure(delivery: Delivery) -> None:
+    match delivery.payload["fault"]:
+        case "slow_raise":
+            raise InjectedError(f"injected slow failure for message {delivery.id}")
+        case "slow_outage":
+            raise ConnectionRefusedError(f"injected outage for message {delivery.id}")
 
 
 def _inject_fault(delivery: Delivery) -> float:
@@ -113,6 +130,8 @@ def _inject_fault(delivery: Delivery) -> float:
     match fault:
         case "raise" | "exhaust":
             raise InjectedError(f"injected failure for message {delivery.id}")
+        case "slow_raise" | "slow_outage":
+            return 1.2 * SLOW_FAILURE_SECONDS
         case "retry":
             raise Retry(delay=0.2)
         case "snooze":

@@ -28,13 +28,15 @@ HANDLER_FAULTS = (
     HandlerFault("snooze", 1, 0.004),
     HandlerFault("reject", 1, 0.001),
     HandlerFault("slow", 1, 0.01),
+    HandlerFault("slow_raise", 2, 0.006),
+    HandlerFault("slow_outage", 2, 0.003),
     HandlerFault("oversleep", 1),
     HandlerFault("hang", 1),
     HandlerFault("crash", 1),
     HandlerFault("poison", 3),
 )
 OK = "ok"
-MILD_FAULTS = ("raise", "retry", "snooze", "slow")
+MILD_FAULTS = ("raise", "retry", "snooze", "slow", "slow_outage")
 
 # Each publisher sends every fault once per cycle, since some are too costly to inject more often.
 # They are spaced out and shuffled per publisher, so that one outage cannot reject all of them.

@@ -552,6 +552,35 @@ def test_checker_detects_duplicate_or_partial_effects():
     )
 
 
+def test_checker_detects_wrong_reports_of_expired_messages():
+    stored = element(A, expires_ms=START_US // 1000 + 5500)
+
+    def expired(*reported: str, has_failed: bool) -> History:
+        history = History().publish_with(A, ("RPUSH", "q:g", 1, stored), expires_ms=5000)
+        if has_failed:
+            history.claim(A, 7).nack(A, 7)
+        reply = [[], [], -1, list(reported)]
+        return history.wait(10).add("fetch", turn(), reply, ("LPOP", "q:g", stored))
+
+    assert_valid(expired("g", A, has_failed=False))
+    assert_valid(expired("g", f"{A}boom", has_failed=True))
+    assert_violation("I1 as expired", expired(has_failed=False))
+    assert_violation("I1 without its last error", expired("g", A, has_failed=True))
+    assert_violation("I1 another message's error", expired("g", f"{A}boom", has_failed=False))
+
+
+def test_only_transient_errors_are_exempt_from_the_attempt_limit():
+    def retried(value: str) -> History:
+        args = turn("retry", "g", 7, A, value, "boom")
+        history = leased().add("fetch", args, [["ok", 1], [], -1], UNLOCKED)
+        return history.claim(A, 8, deliveries=2, failures="1 1")
+
+    call = handled("invoke", A, 8, attempt=2)
+    final = {"left": [A], "locked": 8, "max_attempts": 1}
+    assert_valid(retried("0 outage slow"), call, **final)
+    assert_violation("I7 in attempt 2", retried("0 slow"), call, **final)
+
+
 def test_checker_detects_excessive_command_counts_and_lease_durations():
     assert_violation(
         "I9 called 500 commands", History().add("stop", ("why", ""), ["ok"], commands=500)

@@ -5,21 +5,27 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 import redis
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
+from groupqueue.core.calls.dead_letters import OvertakingEntries, UnseenDeadLetters
 from groupqueue.core.identifiers import new_id
+from groupqueue.core.inspection.explanations import decode_explanation
 from groupqueue.core.messages import Envelope, EnvelopeOptions, Lease
 from groupqueue.core.settlements import TaskSuccess
 from groupqueue.transport.redis import RedisTransport
 from proof import history
 from proof.checker import Limits, Verdict, check
 from proof.event_log import Recorder, read_records
+from proof.operation_checker import OperationChecker
 from proof.script_tracing import tracing
+from proof.violations import Findings
 from support.servers import wait_until
 
 GROUPS = ("a", "b", "c", "wide")
@@ -68,7 +74,8 @@ class Run:
         rng, name, settlements = random.Random(seed), f"worker-{seed}", list[Settlement]()
         for number in range(1, 90):
             seconds = rng.choice((SHORT_SECONDS, LONG_SECONDS, LONG_SECONDS))
-            leases = self.turn(name, settlements, seconds, batch=rng.choice((1, 3)), number=number)
+            batch, turns = rng.choice((1, 3)), rng.choice((None, 0, 1))
+            leases = self.turn(name, settlements, seconds, batch=batch, number=number, turns=turns)
             if seconds == SHORT_SECONDS and rng.random() < 0.5:
                 wait_until(
                     lambda leases=leases: not self._any_active(leases), "the leases to expire"
@@ -97,10 +104,12 @@ class Run:
         batch: int = 1,
         number: int = 0,
         want: int = 2,
+        turns: int | None = None,
     ) -> list[Lease]:
         """Settle leases, claim new ones and log a handler call for each claimed message."""
-        options = {"visibility": seconds, "batch": batch, "number": number}
-        leases = self.transport.fetch(name, settlements, want, **options).leases
+        options = {"visibility_ms": int(seconds * 1000), "batch": batch, "number": number}
+        call = calls.worker.fetch(self.prefix, name, settlements, want, turns=turns, **options)
+        leases = self.transport.perform(call).leases
         self.leases += leases
         for lease in leases:
             for message in (lease, *lease.rest):
@@ -151,6 +160,23 @@ class Run:
             Limits(drained=True),
         )
 
+    def check_altered(self, **changes: Any) -> str:
+        """Return the findings for the history so far, with changes to its last operation."""
+        *earlier, last = history.read(self.redis, self.prefix)
+        checker = OperationChecker(Findings(self.prefix))
+        for operation in (*earlier, replace(last, **changes)):
+            checker.replay(operation)
+        return "\n".join(checker.findings.lines())
+
+    def read_last(self) -> history.Operation:
+        return history.read(self.redis, self.prefix)[-1]
+
+    def send_to(self, *groups: str) -> None:
+        self.send([Envelope(new_id(), group, 0, b"body") for group in groups])
+
+    def claim(self, *settlements: Settlement, **options: Any) -> list[Lease]:
+        return self.turn("worker", list(settlements), LONG_SECONDS, **options)
+
 
 def _random_settlement(rng: random.Random, lease: Lease) -> Settlement:
     result = TaskSuccess(lease, b"value", 60_000) if rng.random() < 0.3 else None
@@ -161,6 +187,8 @@ def _random_outcome(rng: random.Random, lease: Lease) -> Settlement:
     done = rng.randrange(1 + len(lease.rest))
     others = (
         Settlement.retry(lease, 0, "boom", done=done),
+        Settlement.retry(lease, 0, "boom", done=done)._replace(note="slow"),
+        Settlement.retry(lease, 0, "boom", done=done)._replace(note="outage slow"),
         Settlement.crash(lease, 0, "boom", done=done),
         Settlement.dead(lease, "why", "boom", done=done),
         Settlement.release(lease, done=done),
@@ -204,6 +232,87 @@ def test_redrive_to_the_tail_may_promote_a_message(run: Run):
 
     assert run.drain().findings == ()
     assert [lease.id for lease in run.leases] == [delayed.id, skipped.id, later.id]
+
+
+def test_turns_are_checked(run: Run):
+    run.send_to("a", "b")
+    slow, quick = (Settlement.retry(lease, 0, "boom") for lease in run.claim())
+    run.claim(slow._replace(note="outage slow"), quick, want=0)
+    run.claim(turns=1)
+    last = run.read_last()
+    statuses, rows, *others = last.reply
+
+    def check_failures(failures: bytes) -> str:
+        altered = [[*row[:3], failures, *row[4:]] for row in rows]
+        return run.check_altered(reply=[statuses, altered, *others])
+
+    assert run.check_altered() == ""
+    assert "without a turn" in check_failures(b"1 1")
+    assert "without a slow failure" in check_failures(b"1 1 0 0 0 1")
+    assert "longer than it has failed" in check_failures(b"1 1 0 0 0 86400000")
+    assert "but reported 0" in run.check_altered(reply=last.reply[:-1])
+    assert "but offered 0" in run.check_altered(args=(*last.args[:-1], b"3"))
+    assert "doesn't expect them" in run.check_altered(args=(*last.args[:-1], b"1"))
+
+
+def test_only_parking_raises_the_command_limit(run: Run):
+    run.send_to(*map(str, range(100)))
+    retries = [Settlement.retry(lease, 3600, "boom") for lease in run.claim(want=100)]
+    run.claim(*(retry._replace(note="slow") for retry in retries), want=0)
+    run.redis.zadd(f"{run.prefix}:ready:0", {str(group): 1 for group in range(100)})  # All are due.
+
+    assert run.claim(want=1, turns=0) == []
+    assert run.check_altered() == ""
+    assert "I9" in run.check_altered(effects=())
+    assert "I9" in run.check_altered(effects=run.read_last().effects * 100, commands=100_000)
+
+
+def test_rejected_redrives_are_checked(run: Run):
+    run.send_to("a", "a")
+    run.claim(Settlement.dead_group(*run.claim(), "why", "boom"))
+    run.claim()
+    failed, follower = (entry for entry, _ in run.redis.xrange(f"{run.prefix}:dead"))
+
+    def redrive(entry: bytes, last_seen: bytes, *, to_tail: bool = False) -> None:
+        options = {"last_seen": last_seen.decode(), "to_tail": to_tail}
+        run.transport.perform(calls.dead_letters.redrive(run.prefix, [entry.decode()], **options))
+
+    with pytest.raises(UnseenDeadLetters):
+        redrive(failed, failed)
+    assert "despite unseen" in run.check_altered(reply=[0])
+    assert "overtakes no" in run.check_altered(reply=[b"overtaking", [follower]])
+    redrive(failed, follower, to_tail=True)
+    assert "but removed 1" in run.check_altered(reply=[b"unseen"])
+    with pytest.raises(OvertakingEntries):
+        redrive(follower, follower)
+    assert "without unseen" in run.check_altered(reply=[b"unseen"])
+    redrive(follower, b"")
+    assert "ahead of failed" in run.check_altered(args=(b"front", follower, b"1", follower))
+    assert run.drain().findings == ()
+
+
+@pytest.mark.parametrize("is_leased", [False, True])
+@pytest.mark.parametrize("keeps_leased", [False, True])
+def test_purge_to_cutoff_and_its_pause_are_checked(run: Run, is_leased, keeps_leased):
+    run.send_to("a", "a")
+    leases = run.claim(Settlement.retry(*run.claim(), 0, "boom"), want=int(is_leased))
+    explain = calls.inspection.explain(run.prefix, "a", decode_explanation)
+    cutoff = run.transport.perform(explain).cutoff
+    run.send_to("a")
+    kept_ids = set() if keeps_leased else None
+    purge = calls.operations.purge_to_cutoff(run.prefix, "a", cutoff, kept_ids=kept_ids)
+
+    run.transport.perform(purge)
+    assert "removed message" in run.check_altered(reply=[0])
+    assert "still queued" in run.check_altered(effects=())
+    run.transport.perform(purge)
+    assert bool(run.claim(*map(Settlement.ack, leases))) != keeps_leased
+    assert run.check_altered() == ""
+    if keeps_leased:
+        run.redis.delete(f"{run.prefix}:paused")
+        run.redis.zadd(f"{run.prefix}:ready:0", {"a": 1})
+        run.claim()
+        assert "leased while paused" in run.check_altered()
 
 
 def test_externally_deleted_message_is_reported_lost(run: Run):
