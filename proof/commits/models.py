@@ -9,7 +9,7 @@ from django.db import models
 
 
 class Publication(models.Model):
-    """A message, committed with its outbox row. See `oracle.Publication` for the fields."""
+    """A message, committed with its outbox row. See `history.Publication` for the fields."""
 
     number = models.BigAutoField(primary_key=True)
     kind = models.TextField()

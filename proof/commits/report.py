@@ -37,8 +37,7 @@ from typing import Any
 from django.apps import apps
 from django.db.models import Count, Exists, OuterRef
 
-from proof.commits import history as records
-from proof.commits import oracle
+from proof.commits import history, oracle
 from proof.commits.cancels import MODES as CANCEL_MODES
 from proof.commits.evidence import Call, Disruption, Evidence
 from proof.commits.exemptions import EXEMPTIONS
@@ -114,17 +113,17 @@ def build_report(faults: Iterable[str], *, is_quick: bool) -> dict[str, Any]:
         named = [record for record in reversed(records) if record.event == name]
         return {record.fields["id"]: record.wall_ns / 1e9 for record in named}
 
-    publications = list(Publication.objects.values_list(*records.Publication._fields))
-    effects = list(Effect.objects.order_by("pk").values_list(*records.Effect._fields))
+    publications = list(Publication.objects.values_list(*history.Publication._fields))
+    effects = list(Effect.objects.order_by("pk").values_list(*history.Effect._fields))
     tables = {"publications": publications, "effects": effects}
     (Path(CONFIG.folder) / "tables.json").write_text(json.dumps(tables))
-    history = records.History(
-        map(records.Publication._make, publications),
-        list(map(records.Effect._make, effects)),
+    run = history.History(
+        map(history.Publication._make, publications),
+        list(map(history.Effect._make, effects)),
         dead_lettered=first_times("dead_lettered"),
         halted={event["id"] for event in events("halted")},
-        verdicts=[records.Verdict(**event) for event in events("verdict")],
-        redrives=[records.Redrive(**event) for event in events("redriven")],
+        verdicts=[history.Verdict(**event) for event in events("verdict")],
+        redrives=[history.Redrive(**event) for event in events("redriven")],
         evidence=Evidence(
             _read_calls(records),
             [Disruption(pid=event.pop("target"), **event) for event in events("disruption")],
@@ -137,14 +136,14 @@ def build_report(faults: Iterable[str], *, is_quick: bool) -> dict[str, Any]:
         ],
         rolled_back=[(event["start"], event["end"]) for event in events("rolled_back")],
         losses=[(event["start"], event["end"]) for event in events("loss")],
-        rate_observations=[records.RateObservation(**event) for event in events("rates_seen")],
+        rate_observations=[history.RateObservation(**event) for event in events("rates_seen")],
         kept_at={key: event["at"] for event in reversed(events("kept")) for key in event["ids"]},
-        holds=[records.Hold(**event) for event in events("held")],
-        cancels=[records.Cancel(**event) for event in events("cancel")],
+        holds=[history.Hold(**event) for event in events("held")],
+        cancels=[history.Cancel(**event) for event in events("cancel")],
         restores=[(event["text"], event["at"]) for event in events("restored")],
         calm_until=_get_first_fault_time(records),
-        withdrawals=[records.Withdrawal(**event) for event in events("withdrawn")],
-        changes=[records.Change(**event) for event in events("changed")],
+        withdrawals=[history.Withdrawal(**event) for event in events("withdrawn")],
+        changes=[history.Change(**event) for event in events("changed")],
         unchanged=[(event["message_id"], event["at"]) for event in events("unchanged")],
         is_durable=CONFIG.is_durable,
         unprotected=[
@@ -153,17 +152,17 @@ def build_report(faults: Iterable[str], *, is_quick: bool) -> dict[str, Any]:
             if PRUNES_INBOX and event["end"] - event["start"] > INBOX_RETENTION_SECONDS
         ],
     )
-    violations = oracle.find_violations(history)
+    violations = oracle.find_violations(run)
     for event in events("violation"):
         violations.setdefault(event["check"], []).append(event["text"])
-    longest_wait, slowest = max(oracle.measure_waits(history), default=(0, ""))
+    longest_wait, slowest = max(oracle.measure_waits(run), default=(0, ""))
     return {
         "committed": len(publications),
         "effects": len(effects),
-        "dead_lettered": len(history.dead_since),
-        "dead_letter_reasons": _count_reasons(history),
-        "exemptions": {exemption.name: history.exempted[exemption] for exemption in EXEMPTIONS},
-        "failovers_beyond_retention": len(history.unprotected),
+        "dead_lettered": len(run.dead_since),
+        "dead_letter_reasons": _count_reasons(run),
+        "exemptions": {exemption.name: run.exempted[exemption] for exemption in EXEMPTIONS},
+        "failovers_beyond_retention": len(run.unprotected),
         "long_snapshots": events("database.long_snapshots"),
         "longest_wait_seconds": round(longest_wait, 1),
         "longest_wait_message": str(slowest),
@@ -203,10 +202,10 @@ def _read_calls(records: Iterable[LogEvent]) -> list[Call]:
     return calls
 
 
-def _count_reasons(history: records.History) -> dict[str, int]:
+def _count_reasons(run: history.History) -> dict[str, int]:
     """Count dead-lettered messages by "defect: reason", which shows how many were excused."""
-    defects = {message_id: message.defect for message_id, message in history.by_id.items()}
-    letters = {verdict[:2] for verdict in history.verdicts if not verdict.is_halt}
+    defects = {message_id: message.defect for message_id, message in run.by_id.items()}
+    letters = {verdict[:2] for verdict in run.verdicts if not verdict.is_halt}
     labels = (f"{defects.get(message_id) or 'healthy'}: {reason}" for message_id, reason in letters)
     return dict(sorted(Counter(labels).items()))
 
