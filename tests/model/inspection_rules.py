@@ -99,7 +99,7 @@ class InspectionRules(BaseRules):
         self._check_row(actual["group"], name)
         assert bool(actual["stopped"]) == self.model.is_stopped
         failure = self.model.failed_groups.get(name)
-        assert to_text(actual["doomed"]) == (
+        assert to_text(actual["cascade"]) == (
             f"{len(failure.ids)} {failure.head_id}" if failure else ""
         )
 
