@@ -22,6 +22,7 @@ GROUPQUEUE = {
         "HANDLER_TIMEOUT": HANDLER_TIMEOUT_SECONDS,
         "BACKOFF": (0.05, 0.3),
         "MAX_ATTEMPTS": MAX_ATTEMPTS,
+        "TRANSIENT_RETRY_FOR": 3600,  # Otherwise, MAX_ATTEMPTS also applies to transient errors.
         "MAX_CRASHES": MAX_CRASHES,
         "MAX_GROUP_DEPTH": 100,
         "DEDUP_WINDOW": 10,
