@@ -104,11 +104,13 @@ def _compare_counters(model: QueueModel, snapshot: Snapshot) -> None:
 def _compare_evidence_and_results(model: QueueModel, snapshot: Snapshot) -> None:
     evidence = {key: to_text(record) for key, record in snapshot.get_family("blame:").items()}
     assert evidence == {key: str(record) for key, record in model.evidence.items()}
-    results = {
-        message_id: int(record[-1].split()[0])
-        for message_id, record in snapshot.get_family("result:").items()
-        if record[-1].endswith(b" " + TASK_RESULT)
-    }
+    results = {}
+    for message_id, record in snapshot.get_family("result:").items():
+        # Cancelling a leased task records the start of its attempt, after any earlier result.
+        ends_with_start = message_id in model.cancelled_tasks and b" RUNNING " in record[-1]
+        entry = record[-2] if ends_with_start else record[-1]
+        if entry.endswith(b" " + TASK_RESULT):
+            results[message_id] = int(entry.split()[0])
     assert results == model.results, "task results"
 
 

@@ -17,11 +17,12 @@ from hypothesis.stateful import run_state_machine_as_test
 
 from groupqueue.core import calls
 from groupqueue.core.calls.worker import Preference
+from groupqueue.core.settlements import Settlement, TaskSuccess
 from groupqueue.transport import scripts
 from support.servers import ALL, Server
 from tests.model.base_rules import CONCURRENT_GROUPS, DAY_SECONDS, GROUPS, NO_TIER, WORKERS
 from tests.model.lossy_transport import LIMIT_PATCHES, MAX_PROMOTED, LossyTransport, lower_limits
-from tests.model.state import FUTURE
+from tests.model.state import DAY_MS, FUTURE, TASK_RESULT
 from tests.model.state_machine import FEATURES, QueueMachine
 from tests.transport.lua_files import eviction_script_names
 
@@ -336,6 +337,29 @@ def test_timeout_stays_proven_when_another_stage_is_recorded(
         machine.check_state()
 
     assert [evidence[2:] for evidence in machine.model.evidence.values()] == [("alone", "proven")]
+    machine.teardown()
+
+
+def test_cancelling_a_leased_task_keeps_the_result_of_an_earlier_lease(
+    machine_class: Callable[[], QueueMachine],
+):
+    machine = machine_class()
+    machine._publish([machine._make_message(GROUPS[0])])
+    options = {"selection": [], "preference": Preference(), "visibility_days": 1, "network": "ok"}
+    claim = partial(machine.fetch, worker=WORKERS[0], max_groups=1, batch=1, **options)
+    claim()
+    [lease] = machine.leases
+    result = TaskSuccess(lease, TASK_RESULT, DAY_MS)
+    settlements = [Settlement.release(lease), Settlement("decline", lease, "why", result=result)]
+    call = calls.worker.fetch(machine.prefix, WORKERS[0], settlements, 0, visibility_ms=DAY_MS)
+    machine.transport.perform(call)
+    machine.model.settle(settlements)
+    claim()
+
+    machine.cancel_message(target_index=0, is_task=True, may_stop=True, lose_reply=False)
+
+    machine.check_state()
+    assert machine.model.results == {lease.id: lease.token}
     machine.teardown()
 
 
