@@ -161,7 +161,7 @@ def purge(context: ActionContext, group: str, cutoff: str | None = None) -> Acti
     if view and remaining:
         warning = _("Only the messages that you confirmed were deleted. Messages kept: %d.")
         if view.held_since and view.state != "halted":
-            warning += " " + _("The group is paused. Delete them too, or resume it to run them.")
+            warning += " " + _("The group is paused. Delete any that must not run, then resume it.")
         result = result.with_warning(warning % remaining)
     if backlog:
         result = _add_outbox_warnings(result, backlog)

@@ -80,6 +80,31 @@ def test_purge_keeps_messages_published_after_cutoff(
     assert bool(helper.transport.claim("worker", 60)) == bool(later)
 
 
+@pytest.mark.parametrize("head", ["running", "failed", "timed out", "crashed"])
+@pytest.mark.parametrize("is_public", [False, True])
+def test_only_an_operators_purge_of_a_failed_head_pauses_the_group(
+    helper: QueueHelper, head: str, *, is_public: bool
+) -> None:
+    queue = helper.queue
+    helper.publish("g")
+    lease = helper.claim()
+    if head == "failed":
+        helper.transport.nack(lease, 600, error="")
+    elif head == "timed out":
+        helper.transport.settle(Settlement.crash(lease, 600, "timed out"))
+    elif head == "crashed":
+        helper.client.delete(f"{queue.prefix}:lock:g")
+    cutoff = queue.explain("g").cutoff
+    helper.publish("g")
+
+    if is_public:
+        assert queue.purge("g", cutoff=cutoff) == 1
+    else:
+        queue.perform(calls.operations.purge_to_cutoff(queue.prefix, "g", cutoff, kept_ids=set()))
+
+    assert bool(queue.explain("g").group.held_since) == (head != "running" and not is_public)
+
+
 def test_purge_skips_a_group_that_was_redriven_after_the_cutoff(
     helper: QueueHelper,
 ) -> None:

@@ -158,19 +158,24 @@ local function delete_covered(covered)
 end
 
 -- Return whether messages that the operator hasn't seen are only held back by a failed head.
-local function would_release_later(covered)
+local function would_release_later(covered, leased)
   if covered == 0 or covered == current.depth then return false end
   -- The messages of these groups are independent; see core/generated_groups.py.
   if string.find(group, "^groupqueue:concurrency:") or string.find(group, "^groupqueue:coalesce:") then return false end
   local record = redis.call("HGET", prefix .. ":paused", group)
   if record then return not parse_pause_record(record).pause end -- A pause outlasts the purge.
-  return redis.call("HEXISTS", prefix .. ":failures", group) == 1
+  if redis.call("HEXISTS", prefix .. ":failures", group) == 1 then return true end
+  -- Timeouts and crashes aren't counted as failures, and a crash may leave no error either.
+  local deliveries = tonumber(redis.call("HGET", prefix .. ":attempts", group) or "") or 0
+  local has_earlier_delivery = deliveries > math.min(leased, 1)
+  return has_earlier_delivery or (redis.call("HGET", prefix .. ":errors", group) or "") ~= ""
 end
 
--- Like pause.lua, but this replaces any halt. The group's score changes when its head is deleted or its lease ends.
+-- Like pause.lua, but this replaces any halt.
 local function pause()
   local record = "paused " .. format_int(shard.now_ms) .. " " .. PAUSE_REASON
   shard.size.paused = shard.size.paused + redis.call("HSET", prefix .. ":paused", group, record)
+  redis.call("ZADD", prefix .. ":ready:" .. get_tier(shard, group), "XX", "+inf", group)
   local is_removed = false
   record_control(shard, CONTROL_PAUSE .. group, is_removed)
   if shard.move then mark_for_migration(shard, group) end
@@ -186,7 +191,7 @@ if may_include_redriven(covered, ids, subgroups) or is_too_large_to_trim(covered
 local deleted = covered
 local kept_ids = {}
 local leased = keeps_leased and count_leased(shard, group) or 0
-if keeps_leased and would_release_later(covered) then pause() end
+if keeps_leased and would_release_later(covered, leased) then pause() end
 if keeps_leased then record_purged(shard, group, leased, covered) end
 if leased > 0 then
   deleted = delete_behind_lease(shard, group, leased, covered, trim_list, kept_ids)
