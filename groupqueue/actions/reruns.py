@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 from django.db import Error as DatabaseError
@@ -91,11 +92,13 @@ def _replace(queue: Queue, letter: DeadLetter, enqueue: Callable[[], str]) -> st
     owns_pause = bool(entries) and queue.pause(group, "its failed step is being run again")
     try:
         call_id = enqueue()
-        if entries:
-            if not _send(queue, group, call_id):
+        # The new call will run, so an error mustn't make the operator enqueue another.
+        with suppress(GroupQueueError):
+            if entries and not _send(queue, group, call_id):
                 return call_id
-            queue.redrive(DeadLetterFilter(entries=entries), to_tail=True)
-        queue.drop(DeadLetterFilter(entries=[letter.entry]))
+            for entry in entries:  # A single redrive would order them by their last failures.
+                queue.redrive(DeadLetterFilter(entries=[entry]), to_tail=True)
+            queue.drop(DeadLetterFilter(entries=[letter.entry]))
         return call_id
     finally:
         if owns_pause:
