@@ -39,6 +39,11 @@ class PageContext:
     titles: list[str] = field(default_factory=list)
     """Likewise, a page appends its title here if that depends on what it has read."""
 
+    @property
+    def is_review(self) -> bool:
+        """Whether a refused action led here, so that the page must search as far as it did."""
+        return "review" in self.params
+
     def group_cell(self, group: str, message_id: str = "") -> Cell:
         """Return a cell that links to a group's page. Pass `message_id` if the row shows it."""
         is_ungrouped = bool(abbreviate_ungrouped(group, message_id))

@@ -87,6 +87,8 @@ def get_layout_context(page: str, context: PageContext) -> dict[str, Any]:
 
 def _get_refresh_seconds(page: str, context: PageContext) -> int:
     """Return how often a page refreshes itself if it is cheap, or 0 for never."""
+    if context.is_review:  # The page may search all dead letters.
+        return 0
     if context.params.get("follow"):  # The user is waiting for the result of an action.
         return 1
     # Don't repeat a search, which may take long.

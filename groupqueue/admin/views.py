@@ -227,9 +227,10 @@ class Views:
             return HttpResponseRedirect(self._page_url(form.queue, "errors"))
         if message_id := form.get_text("id"):
             group = form.group or unquote(form.get_text("back_group"))
-            url = self._page_url(form.queue, "message", id=message_id, group=group)
-            return HttpResponseRedirect(url)
-        return HttpResponseRedirect(self._page_url(form.queue, "group", group=form.group))
+            url = self._page_url(form.queue, "message", id=message_id, group=group, review="1")
+        else:
+            url = self._page_url(form.queue, "group", group=form.group, review="1")
+        return HttpResponseRedirect(url)
 
     def _render_draft(self, request: HttpRequest, form: ActionForm) -> HttpResponse:
         """Show the edit page with the submitted payload, for the user to review or correct."""

@@ -200,10 +200,17 @@ class GroupEffects:
     """Reads a group once, and works out the effects of actions on it.
 
     A caller that has already looked for the group's dead letters and delayed messages passes them
-    as `related`.
+    as `related`. A page that refreshes itself turns off `is_exact`, and may miss old dead letters.
     """
 
-    def __init__(self, queue: Queue, group: str, related: RelatedMessages | None = None) -> None:
+    def __init__(
+        self,
+        queue: Queue,
+        group: str,
+        related: RelatedMessages | None = None,
+        *,
+        is_exact: bool = True,
+    ) -> None:
         self._queue = queue.partial()
         self._group = group = validate_group(group)
         explain = partial(calls.inspection.explain, group=group, decode=_decode_state)
@@ -214,12 +221,13 @@ class GroupEffects:
         if self._is_ordered and view.depth:
             self._first = self._queue.peek(group, limit=2).messages
         self._delayed: list[StoredMessage] = []
-        self._undone: tuple[DeadLetter, ...] = ()
+        self._letters: Sequence[DeadLetter] = ()
         if related and "dead" in related.incomplete and not related.dead_letters:
             related = None  # The action will search further, and refuse if it finds more.
         if matches := related or find_inactive(self._queue, group, view.head_id):
             self._delayed = [item.message for item in matches.scheduled if item.message]
-            self._undone = tuple(sorted(matches.dead_letters, key=get_order))
+            self._letters = matches.dead_letters
+        self._must_search = bool(is_exact and matches and "dead" in matches.incomplete)
 
     def start(self, *, ends_pause: bool = True) -> Effect:
         """Return the effect of letting the first message run, as by a retry or a resume."""
@@ -231,7 +239,7 @@ class GroupEffects:
             next=head,
             next_id=head.id if head else "",
             obstacle=self._find_obstacle(ends_halt=True, ends_pause=ends_pause),
-            undone=self._get_undone_before_last(),
+            undone=self._find_undone(self._select_passed),
             expired=head if head and has_expired(head) else None,
         )
 
@@ -254,7 +262,7 @@ class GroupEffects:
         return replace(
             effect,
             is_blocking=True,
-            undone=self._get_undone_before_last() if following else (),
+            undone=self._find_undone(self._select_passed) if following else (),
             expired=following if following and has_expired(following) else None,
         )
 
@@ -278,15 +286,12 @@ class GroupEffects:
         """Return the effect of running a delayed message now, or a finished one again."""
         if not self._is_ordered:
             return Effect()
-        undone = self._undone
-        if letter := details.dead_letter:
-            undone = tuple(other for other in undone if get_order(other) < get_order(letter))
         is_first = not self._first or self._first[0].id == details.id
         return Effect(
             kind="arrival",
             head=None if is_first else self._first[0],
             obstacle=self._find_obstacle(ends_halt=False, ends_pause=False),
-            undone=undone,
+            undone=self._find_undone(partial(self._select_earlier, details)),
         )
 
     def describe_purge(self, format_call: FormatCall) -> str:
@@ -309,12 +314,31 @@ class GroupEffects:
             sentences.append(_("Messages that join the group later will still run."))
         return " ".join(sentences)
 
-    def _get_undone_before_last(self) -> tuple[DeadLetter, ...]:
+    def _find_undone(self, select: Callable[[], Sequence[DeadLetter]]) -> tuple[DeadLetter, ...]:
+        """Search the whole shard if necessary, but read no more of a large group than is needed."""
+        while self._must_search:
+            limit = MAX_PER_GROUP + 10 * len(self._letters)
+            query = Query(self._group, limit, sources=["dead"])
+            matches = _search(self._queue, query)
+            self._letters = matches.dead_letters if matches else self._letters
+            self._must_search = len(self._letters) == limit
+            if select():
+                break
+        return tuple(sorted(select(), key=get_order))
+
+    def _select_earlier(self, details: MessageDetails) -> Sequence[DeadLetter]:
+        """Leave out a message's own dead letter, which `details` may lack, and the later ones."""
+        own = (letter for letter in self._letters if letter.message.id == details.id)
+        letter = next(own, details.dead_letter)
+        order = get_order(letter) if letter else math.inf
+        return [other for other in self._letters if get_order(other) < order]
+
+    def _select_passed(self) -> Sequence[DeadLetter]:
         """Leave out the followers of a redriven message, unless another message would pass them."""
         if len(self._first) != 1:
-            return self._undone
+            return self._letters
         [head] = self._first
-        return tuple(letter for letter in self._undone if get_cause_id(letter) != head.id)
+        return [letter for letter in self._letters if get_cause_id(letter) != head.id]
 
     def _remove(self, following: StoredMessage | None, *, is_first: bool) -> Effect:
         return Effect(
@@ -337,21 +361,21 @@ class GroupEffects:
         return "stopped" if state.is_stopped else ""
 
 
-def read_removal(queue: Queue, details: MessageDetails) -> Effect:
+def read_removal(queue: Queue, details: MessageDetails, *, is_exact: bool = True) -> Effect:
     """Return the effect of skipping or cancelling a message, unless it has left its group."""
     is_missing = details.is_complete and details.state not in _UNFINISHED_STATES
     if (is_missing and not details.location) or details.group == details.id:
         return Effect()
     if not details.group:  # The search was incomplete.
         return Effect(kind="removal")
-    return GroupEffects(queue, details.group).removal(details)
+    return GroupEffects(queue, details.group, is_exact=is_exact).removal(details)
 
 
-def read_arrival(queue: Queue, details: MessageDetails) -> Effect:
+def read_arrival(queue: Queue, details: MessageDetails, *, is_exact: bool = True) -> Effect:
     """Return the effect of running a delayed message now, or a finished one again."""
     if not has_steps(details.group, details.id):
         return Effect()
-    return GroupEffects(queue, details.group).arrival(details)
+    return GroupEffects(queue, details.group, is_exact=is_exact).arrival(details)
 
 
 def read_row_skip(queue: Queue, group: GroupView) -> tuple[StoredMessage | None, Effect]:
@@ -409,13 +433,7 @@ def find_inactive(queue: PartialQueue, group: str, message_id: str) -> Matches |
     if not has_steps(group, message_id):
         return None
     query = Query(group, MAX_PER_GROUP, max_calls=MAX_GROUP_CALLS, sources=("scheduled", "dead"))
-    codec = conf.get_config(queue.name).codec
-    try:
-        return queue.run(look_up(queue.shards, codec, None, query, queue.skipped))
-    except ServerUnavailable:
-        raise
-    except GroupQueueError:  # A damaged key mustn't keep the operator from acting.
-        return None
+    return _search(queue, query)
 
 
 def read_views(queue: Queue, names: Sequence[str]) -> list[GroupView]:
@@ -451,6 +469,16 @@ def warn_about_expired(halted: Iterable[GroupView]) -> str:
         " steps will run without them."
     )
     return text % printable(min(expired)) if expired else ""
+
+
+def _search(queue: PartialQueue, query: Query) -> Matches | None:
+    codec = conf.get_config(queue.name).codec
+    try:
+        return queue.run(look_up(queue.shards, codec, None, query, queue.skipped))
+    except ServerUnavailable:
+        raise
+    except GroupQueueError:  # A damaged key mustn't keep the operator from acting.
+        return None
 
 
 def _peek(queue: Queue, group: str, *, start: int, limit: int) -> tuple[StoredMessage, ...]:

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 from unittest import mock
-from urllib.parse import unquote
+from urllib.parse import parse_qsl, unquote, urlsplit
 
 from django.core.management import CommandError, call_command
 from django.test import Client
@@ -120,7 +120,7 @@ class Operator:
                 self.enqueue_chain(number)
             for _ in range(moves):
                 self.move(is_nested=False)
-            self.redrive_in_flood()
+            self.repair_in_flood()
         except AssertionError as error:
             error.add_note("\n".join(self.trace))
             raise
@@ -262,13 +262,14 @@ class Operator:
         [click] = self.generator.choices(clicks, [weights[c.form.name()] for c in clicks])
         return click
 
-    def submit(self, click: Click) -> None:
+    def submit(self, click: Click) -> str:
+        """Submit a form, check its effect, and return the next page's URL."""
         form = click.form
         text = " ".join(form.text.split())
         self.trace.append(f"click {form.name()} {unquote(form.fields['group'])}: {text}")
         before = self.read()
         job_count = len(get_queue().jobs())
-        self.client.post(form.action, form.fields)
+        response = self.client.post(form.action, form.fields)
         if form.name() in ("redrive", "drop"):
             self.run_jobs()
         elif form.name() == "reschedule":
@@ -286,6 +287,7 @@ class Operator:
         log = get_queue().audit_log(limit=1)
         self.client.post(form.action, form.fields)
         assert get_queue().audit_log(limit=1) == log, "a repeated form was logged again"
+        return response["Location"]
 
     def run_command(self) -> None:
         """Run a subcommand, in a script or at a terminal."""
@@ -318,24 +320,50 @@ class Operator:
         if command[0] == "redrive":
             self.check_left(command[-1], text, after)
 
-    def redrive_in_flood(self) -> None:
-        """Hide the chains' dead letters behind more than a page searches, and redrive backwards.
-
-        A page can't name the undone steps then, but it mustn't guess, and redrives must be safe.
-        """
+    def repair_in_flood(self) -> None:
+        """Hide the chains' dead letters behind more than a page searches, and repair the chains."""
         self.trace.append("flood")
         queue = get_queue()
+        for number in NUMBERS:  # Give each group a dead letter, and steps that would pass it.
+            self.enqueue_chain(number)
+            group = f"order-{number}"
+            queue.skip(group, self.read()[group].queued[0])
         for _ in range(FLOOD_SIZE):
             queue.skip("flood", publish("note", None, group="flood"))
         with mock.patch("groupqueue.core.calls.inspection.MAX_LOOKUP_BYTES", 1):
+            for group in self.read():
+                self.resume_both_ways(group)
             for step in reversed(STEPS):
-                self.read_page()
+                # The other buttons could remove the flood.
+                clicks = [c for c in self.read_page() if c.form.name() not in ("redrive", "drop")]
+                if clicks:
+                    self.submit(self.choose(clicks))
                 before = self.read()
                 text = run_cli("redrive", "--topic", f"tests.jobs.{step}").stderr
                 after = self.read()
                 self.check_action("redrive", text, before, before, after)
                 self.check_left(f"tests.jobs.{step}", text, after)
         assert queue.drop(DeadLetterFilter(group="flood")) == FLOOD_SIZE
+
+    def resume_both_ways(self, group: str) -> None:
+        """Resume a group with the command, and then in the admin, which may refuse once."""
+        get_queue().pause(group)
+        before = self.read()
+        text = run_cli("resume", group).stderr
+        self.check_warnings(text, before)
+        self.check_action("resume", text, before, before, self.read())
+
+        get_queue().pause(group)
+        params = {"group": group}
+        for _ in range(2):
+            forms = get_page(self.client, admin_url("group"), **params).forms
+            [form] = (form for form in forms if form.name() == "resume")
+            self.check_warnings(" ".join(form.text.split()), before)
+            next_url = self.submit(Click(form, self.read()))
+            if not self.read()[group].is_held:
+                return
+            params = dict(parse_qsl(urlsplit(next_url).query))
+        raise AssertionError("3: the page that a refusal led to was refused too")
 
     def run_at_terminal(self, command: list[str], shown: State) -> tuple[State, str]:
         """Return the state after any prompt, and that prompt or else the warnings."""

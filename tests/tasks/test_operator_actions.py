@@ -10,6 +10,8 @@ import sys
 from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
+from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 import redis
@@ -21,8 +23,10 @@ from django.test import Client
 from groupqueue import BulkJob, DeadLetterFilter, conf, get_queue, publish
 from groupqueue.core import calls
 from groupqueue.core.inspection import message_counts, recent_dead_letters, stored_messages
+from groupqueue.exceptions import ServerUnavailable
 from groupqueue.management.subcommands import stats
 from groupqueue.reports import effects
+from groupqueue.reports.message_details import MessageDetails
 from groupqueue.testing import run_until_empty
 from groupqueue.transport import flows
 from support.servers import wait_for_next_ms
@@ -31,6 +35,7 @@ from tests.admin.html_parser import Form
 from tests.durable.conftest import relay
 from tests.management.conftest import QueueHelper, Terminal, run_cli
 from tests.management.job_runner import execute_job
+from tests.shards.conftest import group_in_shard
 from tests.tasks.conftest import Define
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -561,6 +566,46 @@ def test_followers_wait_for_the_new_call_of_an_expired_failure(
     assert shop.work() == (["charge"] if is_atomic else ["charge", "ship"])
 
 
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_run_again_keeps_the_order_of_followers_and_any_pause(
+    open_shop: Any, monkeypatch: pytest.MonkeyPatch, *, is_paused: bool
+) -> None:
+    shop = open_shop("dead_letter_group")
+    charge = shop.jobs.charge.using(expires_in=3600).enqueue(17)
+    shop.jobs.pack.enqueue(17)
+    shop.jobs.ship.enqueue(17)
+    shop.work("charge")
+    for step in ("charge", "pack"):
+        run_cli("redrive", "--topic", f"tests.jobs.{step}")
+    shop.work("charge")  # The oldest dead letter is now the last step.
+    pass_two_hours(monkeypatch)
+    if is_paused:
+        get_queue().pause("order-17")
+
+    shop.submit(shop.form("run-again", "message", id=charge.id))
+
+    assert get_queue().resume("order-17") == is_paused
+    assert shop.work() == ["charge", "pack", "ship"]
+
+
+@pytest.mark.parametrize("method", ["redrive", "drop"])
+def test_run_again_reports_its_new_call_despite_a_later_error(
+    open_shop: Any, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    shop = open_shop("dead_letter_group")
+    charge = shop.jobs.charge.using(expires_in=3600).enqueue(17)
+    shop.jobs.ship.enqueue(17)
+    shop.work("charge")
+    pass_two_hours(monkeypatch)
+
+    with mock.patch(f"groupqueue.queues.Queue.{method}", side_effect=ServerUnavailable("locked")):
+        output = shop.submit(shop.form("run-again", "message", id=charge.id))
+
+    assert "dead letter remains" in output
+    assert get_queue().audit_log(limit=1)[0].action == "run-again"
+    assert shop.work() == (["charge"] if method == "redrive" else ["charge", "ship"])
+
+
 def test_redrive_keeps_a_halted_group_listed(open_shop: Any) -> None:
     shop = open_shop()
     charge, _pack, _ship = shop.order()
@@ -808,10 +853,13 @@ def test_outdated_purge_during_a_retry_does_not_release_a_new_step(open_shop: An
     shop.jobs.ship.enqueue(17)
     get_queue().retry("order-17")
     output = []
-    shop.jobs.hooks.append(lambda: output.append(shop.submit(form)))
+    shop.jobs.hooks.append(lambda: output.append(run_cli("doctor", "--json").document))
+    shop.jobs.hooks.append(lambda: output.append(shop.submit(form)))  # The last hook runs first.
 
     assert shop.work("notify") == []
-    assert "The group is paused" in output[0]
+    text, diagnosis = output
+    assert "The group is paused" in text
+    assert diagnosis["queues"][0]["faults"] == []
 
 
 @pytest.mark.parametrize("has_failed", [False, True])
@@ -896,6 +944,76 @@ def test_list_sends_the_operator_to_a_group_whose_earlier_step_is_undone(open_sh
     assert "charge(17) is a dead letter" in form.text
     shop.submit(form)
     assert shop.work() == ["pack", "ship"]
+
+
+def hide_dead_letters(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Add more dead letters to the shard of order 17 than a page searches."""
+    monkeypatch.setattr(calls.inspection, "MAX_LOOKUP_BYTES", 1)
+    monkeypatch.setattr(effects, "MAX_GROUP_CALLS", 1)
+    monkeypatch.setattr("groupqueue.reports.group_story.MAX_LOOKUP_CALLS", 1)
+    queue = get_queue()
+    layout = queue.shards.layout
+    group = group_in_shard(layout.shard_of("order-17"), layout.in_use, "flood")
+    for _ in range(16):
+        queue.skip(group, publish("note", None, group=group))
+
+
+@pytest.mark.parametrize(("action", "page"), [("retry", "group"), ("cancel", "message")])
+def test_action_finds_a_dead_letter_that_is_too_old_for_its_page(
+    open_shop: Any, monkeypatch: pytest.MonkeyPatch, action: str, page: str
+) -> None:
+    shop = open_shop()
+    charge, pack, _ship = shop.order()
+    get_queue().skip("order-17", charge.id)
+    shop.work("pack")
+    hide_dead_letters(monkeypatch)
+    form = shop.form(action, page, group="order-17", id=pack.id)
+    assert "undone" not in form.text
+
+    url = shop.client.post(form.action, form.fields)["Location"]
+
+    assert shop.work() == []
+    assert 'data-seconds="0"' in shop.client.get(url).content.decode()
+    form = shop.form(action, page, **dict(parse_qsl(urlsplit(url).query)))
+    assert "charge(17) is a dead letter" in form.text
+    shop.submit(form)
+    assert "ship" in shop.work()
+
+
+def test_commands_warn_of_an_old_dead_letter_unless_they_run_it(
+    open_shop: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop = open_shop()
+    charge, pack, _ship = shop.order()
+    get_queue().skip("order-17", charge.id)
+    hide_dead_letters(monkeypatch)
+
+    for command in (
+        ["retry", "order-17"],
+        ["edit", "order-17", '{"args": [18], "kwargs": {}}', "--yes"],
+        ["skip", "order-17", pack.id, "--yes"],
+    ):
+        shop.work("pack")
+        result = run_cli(*command)
+        assert (result.code, f"({charge.id}) is a dead letter" in result.stderr) == (0, True)
+    without_letter = MessageDetails(id=charge.id, group="order-17")
+    assert effects.read_arrival(get_queue(), without_letter).undone == ()
+
+
+def test_followers_do_not_hide_an_earlier_dead_letter(
+    open_shop: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(effects, "MAX_PER_GROUP", 1)
+    shop = open_shop("dead_letter_group")
+    charge, _pack, _ship = shop.order()
+    for _ in range(12):
+        shop.jobs.ship.enqueue(17)
+    get_queue().skip("order-17", charge.id)
+    shop.work("pack")
+    run_cli("redrive", "--topic", "tests.jobs.pack")
+    get_queue().pause("order-17")
+
+    assert f"({charge.id}) is a dead letter" in run_cli("resume", "order-17").stderr
 
 
 def test_failed_step_that_has_expired_comes_with_a_warning(

@@ -37,6 +37,7 @@ SAMPLE_LIMITS = (
     "reports.effects.MAX_HEADS",
     "reports.effects.MAX_NAMED",
     "reports.effects.MAX_PER_GROUP",
+    "reports.group_story.MAX_LOOKUP_CALLS",
     "reports.group_story.STEPS_PER_SOURCE",
 )
 SOURCE = """

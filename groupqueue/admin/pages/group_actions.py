@@ -26,7 +26,9 @@ def action_buttons(story: Story, context: PageContext) -> Iterator[Button]:
     """Yield the buttons that apply to a group and that the user may use."""
     explanation = story.explanation
     view = explanation.group
-    read_effects = cache(partial(GroupEffects, context.queue, view.group, story.related))
+    read_effects = cache(
+        partial(GroupEffects, context.queue, view.group, story.related, is_exact=context.is_review)
+    )
     if context.permissions.act:
         if _can_retry(view):
             retry = group_tables.retry_button(view, _BACK_TO_GROUP)

@@ -341,16 +341,16 @@ def _permitted_buttons(details: MessageDetails, context: PageContext) -> Iterato
     if details.head and context.permissions.act:
         view = details.head.group
         if "retry" in actions:
-            effect = GroupEffects(queue, details.group).start()
+            effect = GroupEffects(queue, details.group, is_exact=context.is_review).start()
             yield with_effect(group_tables.retry_button(view, {}), effect, context)
         if "release" in actions:
-            effect = GroupEffects(queue, details.group).release()
+            effect = GroupEffects(queue, details.group, is_exact=context.is_review).release()
             yield with_effect(_release_button(details, view), effect, context)
         if "skip" in actions:
             skip = replace(group_tables.skip_button(view, call), label=_("Skip"))
             yield with_effect(skip, read_removal(), context)
     if details.scheduled and "reschedule" in actions and context.permissions.act:
-        effect = effects.read_arrival(queue, details)
+        effect = effects.read_arrival(queue, details, is_exact=context.is_review)
         yield from scheduled.reschedule_buttons(details.scheduled, call, effect, context)
     if "cancel" in actions and context.permissions.act_in_bulk:
         is_running = details.state == "running"
@@ -366,13 +366,13 @@ def _permitted_buttons(details: MessageDetails, context: PageContext) -> Iterato
         drop = dead_letters.drop_button({"entry": letter.entry}, 1, [letter], context)
         yield replace(drop, label=_("Delete"), description=_("Delete %s") % call)
     if "run-again" in actions and context.permissions.act_in_bulk:
-        effect = effects.read_arrival(queue, details)
+        effect = effects.read_arrival(queue, details, is_exact=context.is_review)
         yield with_effect(_run_again_button(details, call), effect, context)
 
 
 def _read_removal(details: MessageDetails, context: PageContext) -> Effect:
     try:
-        return effects.read_removal(context.queue, details)
+        return effects.read_removal(context.queue, details, is_exact=context.is_review)
     except ServerUnavailable:  # An outbox row can be shown without Redis.
         return Effect(kind="removal")
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
+from functools import partial
 
 from django.core.management.base import CommandError, CommandParser
 
@@ -21,7 +22,7 @@ from groupqueue.management.base import (
     render_result,
 )
 from groupqueue.management.output import identifier
-from groupqueue.management.subcommands.consequences import format_call, join_lines
+from groupqueue.management.subcommands.consequences import format_call, join_lines, perform
 from groupqueue.management.subcommands.publish.incremental_readers import (
     describe_limit,
     get_max_record_length,
@@ -36,9 +37,8 @@ def _edit(queue: Queue, options: Options) -> Output:
         return _show(queue, group, message_id)
     context = get_action_context(queue, "edit", options["comment"])
     change, digest = _get_change(queue, options), options["digest"]
-    return render_result(
-        edit_payload.edit(context, group, change, message_id=message_id, digest=digest)
-    )
+    edit = partial(edit_payload.edit, context, group, change, message_id=message_id, digest=digest)
+    return render_result(perform(GroupEffects(queue, group).start(), options, edit))
 
 
 def _has_change(options: Options) -> bool:
