@@ -97,7 +97,7 @@ class _Action:
         try:
             self._perform_further_calls()
         except (GroupQueueError, KeyboardInterrupt):
-            # The earlier calls have taken effect. The caller may go on, and won't repeat them.
+            # The earlier calls have taken effect. The caller may continue, and won't repeat them.
             self._marker.reuse_step()
             self._record_everywhere(result)
             raise
