@@ -44,6 +44,7 @@ from groupqueue import (
 from groupqueue.common.compat import RENAMES
 from groupqueue.core.halts import HaltFilter
 from groupqueue.core.jobs import BulkJob
+from groupqueue.core.problem_ids import PROBLEM_IDS
 from groupqueue.exceptions import DedupConflict, PartlyPublished, StaleLease
 from groupqueue.testing import capture_published, run_until_empty
 from groupqueue.worker import child
@@ -198,6 +199,16 @@ def test_exit_codes_and_json_keys_are_compatible(
         assert set(keys) <= actual, f"{line}: {set(keys) - actual}"
 
 
+@pytest.mark.usefixtures("stored")
+def test_redrive_reports_the_steps_that_it_leaves_behind_a_failure() -> None:
+    run_until_empty()  # This dead-letters the rest of the group "doomed".
+
+    code, output = run("redrive --reason group --json")
+
+    document = json.loads(output)
+    assert (code, document["letters"], document["left"]) == (1, 0, 2)
+
+
 def run(line: str) -> tuple[int, str]:
     """Run `group_queues` and return its exit code and output."""
     output = io.StringIO()
@@ -236,10 +247,14 @@ def test_identifiers_from_earlier_releases_still_exist(
         )
     }
     checks = {coded(row[0])[0] for row in rows(DOCS / "reference/checks.md", "Checks")}
+    action_rows = rows(DOCS / "reference/log-actions.md", "Actions")
+    log_actions = {action for row in action_rows for action in coded(row[0])}
     extras = importlib.metadata.metadata("groupqueue").get_all("Provides-Extra", [])
 
     assert set(SURFACE["permissions"]) <= permissions
     assert set(SURFACE["checks"]) <= checks  # The documented ids are verified in tests/docs.
+    assert set(SURFACE["log_actions"]) <= log_actions  # So are the documented actions.
+    assert set(SURFACE["problems"]) <= PROBLEM_IDS
     assert set(SURFACE["extras"]) <= set(extras)
     assert {name: reverse(name) for name in SURFACE["urls"]} == SURFACE["urls"]
     for fixture in SURFACE["pytest_fixtures"]:
