@@ -103,9 +103,13 @@ def call_once(
             verifies_lease=verifies_lease,
             ending=ending,
         )
-        # After a conflict, the next attempt skips the messages that the other worker has handled.
-        with contextlib.suppress(_Conflict), attempt as unhandled:
-            return handler(unhandled) if unhandled else None
+        # Not contextlib.suppress(), which from Python 3.12 replaces a handler's exception group
+        # with a copy that has lost its class and attributes.
+        try:
+            with attempt as unhandled:
+                return handler(unhandled) if unhandled else None
+        except _Conflict:
+            continue  # The next attempt skips the messages that the other worker has handled.
     raise _repeated_conflict(argument)
 
 
@@ -136,7 +140,7 @@ async def acall_once(
         # This spells out `with attempt`, because entering and leaving it run blocking queries.
         unhandled = await sync_to_async(attempt.__enter__)()
         end = sync_to_async(attempt.__exit__)
-        with contextlib.suppress(_Conflict):
+        try:  # Not contextlib.suppress(); see call_once().
             try:
                 value = await handler(unhandled) if unhandled else None
             except BaseException as error:
@@ -144,6 +148,8 @@ async def acall_once(
                 raise
             await end(None, None, None)
             return value
+        except _Conflict:
+            continue
     raise _repeated_conflict(argument)
 
 

@@ -20,6 +20,7 @@ from tests.integrations.conftest import MemoryTransport, sentry, sentry_options 
 from tests.worker.execution.fake_queue import configure
 from tests.worker.execution.unusual_exceptions import (
     every_error,
+    unusual,
 )
 
 pytestmark = pytest.mark.slow
@@ -65,3 +66,26 @@ def test_error_is_logged(build: Callable[[], BaseException]) -> None:
     log_escaping.escape_record(record)
 
     assert "Unusual" in logging.Formatter().format(record)
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("kind", ["sync", "async"])
+def test_exception_group_of_a_once_handler_is_not_copied(
+    kind: str, settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(registry, "_handlers", {})
+    configure(settings, MAX_ATTEMPTS=1)
+    error = unusual(ExceptionGroup, "outer", [ValueError()])
+
+    def charge(delivery: Delivery) -> None:
+        raise error
+
+    async def acharge(delivery: Delivery) -> None:
+        raise error
+
+    handler("charge", once=True)(acharge if kind == "async" else charge)
+    publish("charge", 1, group="g")
+
+    [failure] = run_until_empty(raise_errors=False).failures
+
+    assert failure.error is error
