@@ -79,7 +79,7 @@ def format_traceback(error: BaseException, limit: int | None = None) -> str:
     try:
         return "".join(traceback.format_exception(error, limit=limit))
     except BaseException:  # The traceback module reads attributes that a class can override.
-        frames = "".join(traceback.format_tb(get_traceback(error), limit))
+        frames = format_frames(error, limit)
         return f"Traceback (most recent call last):\n{frames}{format_error(error)}\n"
 
 
@@ -97,7 +97,7 @@ def format_stored_traceback(
     try:
         return format_with_messages(error, _quote_message, limit, is_kept)
     except BaseException:  # See format_traceback().
-        frames = "".join(traceback.format_tb(get_traceback(error), limit))
+        frames = format_frames(error, limit)
         return f"Traceback (most recent call last):\n{frames}{_quote_frames(format_error(error))}\n"
 
 
@@ -130,6 +130,22 @@ def format_with_messages(
         if summary.exceptions:
             pending.extend(summary.exceptions)
     return "".join(root.format())
+
+
+def format_frames(error: BaseException, limit: int | None = None) -> str:
+    """Format only the frames of an exception's traceback, and never raise."""
+    try:
+        return "".join(traceback.format_tb(get_traceback(error), limit))
+    except BaseException:
+        # Looking up the source can fail in a module's loader. From Python 3.15, it also warns of a
+        # module without one, and warnings may be errors.
+        frames = [
+            (frame.f_code.co_filename, line, frame.f_code.co_name, "")
+            for frame, line in traceback.walk_tb(get_traceback(error))
+        ]
+        if limit is not None:
+            frames = frames[limit:] if limit < 0 else frames[:limit]
+        return "".join(traceback.format_list(frames))
 
 
 def _format_line(error: BaseException) -> str:

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
-from traceback import TracebackException, format_tb
+from traceback import TracebackException
 from typing import Any
 
-from groupqueue.core.exception_chains import get_traceback
-from groupqueue.core.text_formatting import format_error, format_with_messages, printable
+from groupqueue.core.text_formatting import (
+    format_error,
+    format_frames,
+    format_with_messages,
+    printable,
+)
 
 # The task frameworks log the exceptions of failed tasks themselves.
 FRAMEWORK_LOGGERS = ("django.tasks", "django_tasks")
@@ -40,8 +44,7 @@ def escape_record(record: logging.LogRecord) -> bool:
         except BaseException:
             # The exception can't be formatted. Remove it from the record, because other formatters
             # and error trackers would fail in the same way.
-            frames = "".join(format_tb(get_traceback(error)))
-            record.exc_text = frames + printable(format_error(error))
+            record.exc_text = format_frames(error) + printable(format_error(error))
             record.exc_info = None
     return True
 

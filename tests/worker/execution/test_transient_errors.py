@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import time
-import types
 import zlib
 from collections.abc import Callable, Iterator
 from functools import partial
+from importlib.util import module_from_spec, spec_from_file_location
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -91,8 +91,9 @@ def store():
         error.inner = cause
     raise error
 """
-client = types.ModuleType("client")
-exec(compile(CLIENT, "/env/site-packages/client.py", "exec"), vars(client))
+# From Python 3.15, formatting a traceback warns of a module that has no loader.
+client = module_from_spec(spec_from_file_location("client", "/env/site-packages/client.py"))
+exec(compile(CLIENT, client.__file__, "exec"), vars(client))
 
 
 def recover(fallback: Callable[[OSError], object]) -> None:
