@@ -204,11 +204,13 @@ async def ainvoke(
         except Exception:
             is_left_open = True
         finished = _get_finished(call, is_left_open=is_left_open)
-        return await _asend_signals(call, await _afail(call, unmask(error), finished))
-    result = _succeed(call)
-    if signals.message_succeeded.receivers:
-        await _asend_signals(call, result)
-    return result
+        result = await _afail(call, unmask(error), finished)
+    else:
+        result = _succeed(call)
+        if not signals.message_succeeded.receivers:
+            return result
+    # Outside the `except` block, where sync_to_async() would add its frame to the traceback.
+    return await _asend_signals(call, result)
 
 
 def get_internal_error_result(call: HandlerCall, error: BaseException) -> CallResult:
