@@ -373,7 +373,8 @@ def test_writes_that_are_rolled_back_are_never_announced(
     def work() -> None:
         transaction.on_commit(pytest.fail)
         with contextlib.suppress(IntegrityError):
-            Group.objects.bulk_create([Group(name="same"), Group(name="same")])
+            Group.objects.create(name="same")
+            Group.objects.create(name="same")
 
     statuses = []
 
@@ -438,7 +439,8 @@ def test_atomic_block_that_is_left_open_is_raised(define: Define) -> None:
 @pytest.mark.django_db
 def test_error_of_a_robust_hook_spares_the_test_case(define: Define, settings: Any) -> None:
     def hook() -> None:
-        Group.objects.bulk_create([Group(name="same"), Group(name="same")])
+        Group.objects.create(name="same")
+        Group.objects.create(name="same")
 
     def work() -> None:
         Group.objects.create(name="task")

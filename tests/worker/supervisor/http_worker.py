@@ -31,7 +31,8 @@ class HttpWorker:
             with urllib.request.urlopen(url, timeout=30) as response:
                 return HttpResponse(response.status, response.read().decode())
         except urllib.error.HTTPError as error:
-            return HttpResponse(error.code, error.read().decode())
+            with error:
+                return HttpResponse(error.code, error.read().decode())
         except urllib.error.URLError:
             return HttpResponse(0, "")
 
