@@ -16,7 +16,7 @@ SESSIONS ?= suite servers drivers
 WINDOWS_PYTHON ?= 3.12
 # Two processes per core for the slow tier, whose tests spend about half their time waiting.
 PER_CORE := 2
-AT_ONCE ?= $(shell $(PYTHON) -c 'import os; print($(PER_CORE) * os.cpu_count())')
+AT_ONCE ?= $(shell $(RUN) -I -c 'import os; print($(PER_CORE) * os.cpu_count())')
 VENV := .venv
 RUN := $(VENV)/bin/python
 PIP_INSTALL := $(RUN) -m pip install --quiet --disable-pip-version-check
@@ -30,8 +30,22 @@ DOCS := $(VENV)/.with-docs
 DEV := $(VENV)/.with-dev
 TEMPLATES := $(shell find groupqueue demo -name '*.html' 2>/dev/null)
 
-# Cache bytecode, so that subprocesses don't each recompile it.
-unexport PYTHONDONTWRITEBYTECODE
+# Ignore the settings that another project has left in the shell. To pass one of these variables,
+# set it on make's command line. tests/shell_settings.py has the first list too.
+PROJECT_SETTINGS := CELERY_% DATABASE_% DJANGO_% GUNICORN_% MARIADB_% MYSQL_% OTEL_% PG% \
+	PROMETHEUS_% REDIS% RUN_MAIN% SENTRY_% UVICORN_% UWSGI_% VALKEY% WEB_CONCURRENCY% prometheus_%
+TOOL_SETTINGS := COVERAGE_% HYPOTHESIS_% MYPYPATH PIP_PREFIX PIP_TARGET PIP_USER PYTEST_% PYTHON% \
+	UV_PYTHON VIRTUAL_ENV
+SETTINGS := $(filter-out PYTHON,$(filter $(PROJECT_SETTINGS) $(TOOL_SETTINGS),$(.VARIABLES)))
+$(foreach name,$(SETTINGS),$(if $(filter environment,$(origin $(name))),$(eval unexport $(name))))
+
+# If an interpreter was chosen, replace an environment that another one has made.
+ifneq ($(origin PYTHON),file)
+get_version = $(shell "$(1)" -I -c 'import sys; print(sys.version)' 2>/dev/null)
+ifneq ($(call get_version,$(PYTHON)),$(call get_version,$(RUN)))
+NEW_VENV := new-venv
+endif
+endif
 
 .DEFAULT_GOAL := help
 .PHONY: help install demo demo-admin test test-both test-all test-long test-browser test-windows model mutants fuzz simulate simulate-mutants soak commits deploys full-redis web-servers cluster matrix matrix-corners prereleases clients lint format constraints reference screenshots docs performance bench bench-workloads scale bench-peers bench-postgresql guard fleet fairness release clean
@@ -56,14 +70,15 @@ install: $(DEV) ## Install every development tool at once
 
 PYTEST = $(RUN) -m pytest --numprocesses=$(AT_ONCE) --dist=loadfile --no-loadscope-reorder $(ORDER)
 
+test: SELECTION := $(or $(MARKS),$(if $(TESTS),,not slow))
 test: PER_CORE := $(if $(MARKS),2,1)
-test: $(TEST) ## Run the quick tests (SEED=7 MARKS=slow DELAYED=1 SHUFFLED=1)
+test: $(TEST) ## Run the quick tests (TESTS=tests/core SEED=7 MARKS=slow DELAYED=1 SHUFFLED=1)
 	$(if $(MARKS),sh scripts/promtool $(VENV)/bin)
 	$(if $(MARKS),sh scripts/pgbouncer $(VENV))
 	$(if $(MARKS),sh scripts/mysql $(VENV).mysql)
 	$(if $(DELAYED),GROUPQUEUE_TEST_DELAYED=1) $(if $(SHUFFLED),GROUPQUEUE_TEST_SHUFFLED=1) \
-		$(PYTEST) $(if $(SHUFFLED),--dist=load) -m '$(or $(MARKS),not slow)'
-	$(if $(MARKS),,@echo "These were the quick tests. To run the slow tests too: make test-both")
+		$(PYTEST) $(if $(SHUFFLED),--dist=load) $(if $(SELECTION),-m '$(SELECTION)') $(TESTS)
+	$(if $(MARKS)$(TESTS),,@echo "These were the quick tests. To run the slow tests too: make test-both")
 
 test-both: ## Run the quick and the slow tests, as CI does
 	@$(MAKE) --no-print-directory test MARKS='not extended'
@@ -85,7 +100,8 @@ format: $(LINT) ## Format the code and templates
 	$(if $(TEMPLATES),-$(RUN) -m djlint --reformat --quiet $(TEMPLATES))
 
 clean: ## Remove environments, caches and build output
-	rm -rf $(VENV) $(VENV).tools $(VENV).peers $(VENV).redis $(VENV).mysql $(VENV).windows $(NOX) build dist htmlcov .coverage .coverage.*
+	rm -rf $(VENV) $(VENV).tools $(VENV).peers $(VENV).redis $(VENV).mysql $(VENV).windows $(NOX)
+	rm -rf $(VENV).pythons $(VENV).3.* build dist htmlcov .coverage .coverage.*
 	rm -rf .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
@@ -124,6 +140,7 @@ web-servers: $(VENV)/.with-web ## Test BACKGROUND_SEND under gunicorn, uWSGI and
 ##@ Other versions
 
 matrix: $(NOX)/.made ## Test every supported Python, Django, server and driver
+	-sh scripts/python 3.14 >/dev/null
 	$(NOX)/bin/nox --session $(SESSIONS) $(if $(TESTS),-- $(TESTS))
 
 matrix-corners: $(NOX)/.made ## Run smoke tests on the oldest and newest supported versions
@@ -242,8 +259,9 @@ $(SMALL): PACKAGES = --editable '.[django-redis,django-tasks,embedded,speed]'
 $(DOCS): PACKAGES = --editable . --group docs
 $(VENV)/.with-release: PACKAGES = --group release
 $(VENV)/.with-%: REQUIREMENTS = --constraint constraints.txt $(PACKAGES)
-$(VENV)/.with-%: pyproject.toml constraints.txt scripts/bootstrap
+$(VENV)/.with-%: pyproject.toml constraints.txt scripts/bootstrap $(NEW_VENV)
 	@{ sh scripts/bootstrap "$(PYTHON)" $(VENV) \
+		$(if $(findstring testing,$(PACKAGES)),&& sh scripts/check-compiler $(RUN)) \
 		&& echo "Installing the $* dependencies into $(VENV) ..." \
 		&& { { test -x $(VENV)/bin/uv || $(PIP_INSTALL) uv; } \
 			&& $(VENV)/bin/uv pip install --quiet --python $(RUN) $(REQUIREMENTS) \
@@ -251,14 +269,14 @@ $(VENV)/.with-%: pyproject.toml constraints.txt scripts/bootstrap
 		&& touch $@; } >&2
 	@$(if $(filter dev test,$*),$(PRECOMPILE))
 
+.PHONY: new-venv
+new-venv:
+	@sh scripts/bootstrap "$(PYTHON)" $(VENV) --replace >&2
+
 # nox creates each session's environment inside this directory.
 $(NOX)/.made: scripts/bootstrap
 	@{ sh scripts/bootstrap "$(PYTHON)" $(NOX) \
 		&& echo "Installing nox and uv into $(NOX) ..." \
 		&& $(NOX)/bin/python -m pip install --quiet --disable-pip-version-check nox uv \
-		&& for version in 3.14 3.15; do \
-			command -v python$$version || ! command -v micromamba || micromamba create --yes --quiet \
-				--prefix $(NOX)/python$$version --override-channels --channel conda-forge \
-				python=$$version || true; \
-		done \
+		&& { sh scripts/python 3.15 >/dev/null || true; } \
 		&& touch $@; } >&2

@@ -10,7 +10,8 @@ from django.core.management import execute_from_command_line
 
 
 def main() -> None:
-    os.environ.setdefault("DJANGO_SETTINGS_MODULE", "demo.settings")
+    # Not setdefault(), because the shell may name another project's settings.
+    os.environ["DJANGO_SETTINGS_MODULE"] = "demo.settings"
     execute_from_command_line(sys.argv)
 
 

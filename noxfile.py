@@ -65,6 +65,8 @@ XDIST_OPTIONS = (
     "--dist=loadfile",
     "--no-loadscope-reorder",
 )
+# A dependency may attribute a warning about our call to itself.
+ALL_WARNINGS_FAIL = ("-p", "no:tests.dependency_warnings")
 
 # The tests whose results can depend on the version of Python, Django, the driver, the server or an
 # extra, plus an end-to-end worker run. Tests of the package's own logic don't belong here.
@@ -125,11 +127,12 @@ SMOKE = (
 
 
 def add_interpreters_to_path() -> None:
-    """Prepend the pyenv and micromamba interpreters to PATH, ahead of pyenv's shims."""
+    """Prepend the interpreters that scripts/python finds to PATH, ahead of pyenv's shims."""
     root = Path(os.environ.get("PYENV_ROOT", Path.home() / ".pyenv"))
     directories = [
         *sorted(root.glob("versions/3.*/bin")),
-        *sorted(HERE.glob(".venv.nox/python3.*/bin")),
+        *sorted(Path.home().glob(".local/share/uv/python/cpython-3.*/bin")),
+        *sorted(HERE.glob(".venv.pythons/3.*/bin")),
     ]
     os.environ["PATH"] = os.pathsep.join([*map(str, directories), os.environ.get("PATH", "")])
 
@@ -140,8 +143,7 @@ for version in OPTIONAL_PYTHONS:
         del DJANGO_VERSIONS[version]
         sys.stderr.write(f"Python {version} was not found; skipping its sessions.\n")
 OLDEST = ("3.11", "5.2")
-# Not 3.15, for which lupa has no wheel and takes minutes to compile.
-NEWEST = ("3.14" if "3.14" in DJANGO_VERSIONS else "3.13", "6.1")
+NEWEST = (list(DJANGO_VERSIONS)[-1], "6.1")
 
 nox.options.default_venv_backend = "uv"
 nox.options.download_python = "never"
@@ -281,7 +283,8 @@ def run(
     session.log(environment)
     session.env["GROUPQUEUE_TEST_SERVERS"] = server
     # A later `-m` in the selection replaces this one.
-    session.run("python", "-m", "pytest", *XDIST_OPTIONS, "-m", "not long", *selection)
+    options = (*XDIST_OPTIONS, *ALL_WARNINGS_FAIL, "-m", "not long")
+    session.run("python", "-m", "pytest", *options, *selection)
 
 
 def get_test_requirements(excluded: set[str]) -> list[str]:

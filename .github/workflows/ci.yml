@@ -18,7 +18,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        step: [lint, docs, corners, simulate, browser, quick, slow]
+        step: [lint, docs, corners, simulate, browser, slow]
     runs-on: ubuntu-latest
     timeout-minutes: 90
     container:
@@ -38,6 +38,32 @@ jobs:
         uses: ./.github/actions/evidence
         with:
           name: ${{ matrix.step }}
+
+  # The README's two commands, as a new user runs them.
+  quick:
+    name: quick (${{ matrix.python }})
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    container:
+      image: python:${{ matrix.python }}-bookworm
+      options: --init --shm-size=1g
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: make demo
+      - run: ulimit -Sn 256 && make test # macOS allows 256 open files by default.
+        shell: bash
+      - if: failure() || cancelled() # A timeout cancels the job.
+        uses: ./.github/actions/evidence
+        with:
+          name: quick-${{ matrix.python }}
 
   windows:
     runs-on: windows-latest

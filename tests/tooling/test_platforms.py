@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.markdown import ROOT
+from tests.tooling.programs import run_with_programs, write_program
 from tests.worker.fork_server import run_python
 
 LINUX_FEATURE = re.compile(r'"/proc/|"/dev/shm/|\.prlimit\(|\.tgkill\(|\.SIGRTMIN|\.crash\(\)')
@@ -60,12 +61,33 @@ def test_fork_server_needs_only_256_file_descriptors() -> None:
 
 
 @pytest.mark.skipif(not (ROOT / ".ci").exists(), reason="this isn't a complete checkout")
-def test_ci_runs_the_quick_tier_with_256_file_descriptors(tmp_path: Path) -> None:
-    write_program(tmp_path / "make", '#!/bin/sh\necho "1 passed with $(ulimit -Sn) files"\n')
+@pytest.mark.parametrize(("step", "index"), [("quick", 0), ("newest", -1)])
+def test_ci_runs_the_quick_tier_with_256_file_descriptors(
+    tmp_path: Path, step: str, index: int
+) -> None:
+    version = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())[index]
+    for folder in (".ci", "scripts"):
+        shutil.copytree(ROOT / folder, tmp_path / folder)
+    write_program(tmp_path / "python3", OLD_PYTHON)
+    write_program(tmp_path / f"python{version}", SUPPORTED_PYTHON)
+    write_program(tmp_path / "make", '#!/bin/sh\necho "$*: 1 passed with $(ulimit -Sn) files"\n')
 
-    result = run_with_programs(tmp_path, "bash", ROOT / ".ci/run", "quick")
+    result = run_with_programs(tmp_path, "bash", ".ci/run", step)
 
-    assert "1 passed with 256 files" in result.stdout
+    command = f"test PYTHON={tmp_path}/python{version} VENV=.venv.{version}"
+    assert f"{command}: 1 passed with 256 files" in result.stdout
+
+
+def test_missing_python_is_installed_once(tmp_path: Path) -> None:
+    write_program(tmp_path / "template", SUPPORTED_PYTHON)
+    python = tmp_path / ".venv.pythons/3.99/bin/python3"
+    install = f'mkdir -p "{python.parent}" && mv template "{python}"'
+    write_program(tmp_path / "micromamba", f"#!/bin/sh\n{install}\n")
+
+    for _ in range(2):
+        result = run_with_programs(tmp_path, "sh", ROOT / "scripts/python", "3.99")
+
+        assert result.stdout == f"{python}\n", result.stderr
 
 
 @pytest.mark.skipif(not (ROOT / ".ci").exists(), reason="this isn't a complete checkout")
@@ -114,18 +136,3 @@ def test_bootstrap_does_not_replace_a_chosen_python(tmp_path: Path) -> None:
 
     assert result.returncode == 1
     assert "Python 3.9.6" in result.stderr
-
-
-def write_program(path: Path, source: str) -> None:
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(source)
-    path.chmod(0o755)
-
-
-def run_with_programs(folder: Path, *command: str | Path) -> subprocess.CompletedProcess[str]:
-    """Run a command with `folder` as its home, its working directory and the start of its PATH."""
-    environment = {"HOME": str(folder), "PATH": f"{folder}{os.pathsep}{os.environ['PATH']}"}
-    environment["PYENV_ROOT"] = str(folder / "pyenv")
-    return subprocess.run(
-        command, cwd=folder, env=environment, capture_output=True, text=True, check=False
-    )

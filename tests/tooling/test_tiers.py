@@ -62,8 +62,12 @@ def test_selection(tmp_path: Path, arguments: list[str], expected: list[str]) ->
 def test_workflow_has_a_job_for_each_step() -> None:
     workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
     steps = re.findall(r"(?m)^step_(\w+)\(\)", (ROOT / ".ci/run").read_text())
+    versions = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
 
-    assert workflow["jobs"]["checks"]["strategy"]["matrix"]["step"] == steps
+    # The `quick` job does what these two steps do, on every version.
+    others = [step for step in steps if step not in {"quick", "newest"}]
+    assert workflow["jobs"]["checks"]["strategy"]["matrix"]["step"] == others
+    assert workflow["jobs"]["quick"]["strategy"]["matrix"]["python"] == versions
 
 
 @pytest.mark.skipif(not (ROOT / ".ci").exists(), reason="this isn't a complete checkout")
