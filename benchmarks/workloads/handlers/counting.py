@@ -69,7 +69,8 @@ if get_workload().uses_database:
 
     def insert_batch(deliveries: list[Delivery]) -> None:
         flights = [Flight(number=delivery.payload["flight"]) for delivery in deliveries]
-        Flight.objects.bulk_create(flights)
+        with transaction.atomic(savepoint=False):  # As bulk_create() itself did before Django 6.1.
+            Flight.objects.bulk_create(flights)
         count(len(deliveries))
 
     @handler("insert.minimal_inbox")
