@@ -259,8 +259,8 @@ MAX_DELAY_SECONDS = 10**9
 
 def _validate_delay(name: str, value: object) -> float:
     seconds = to_seconds(value)
-    if isinstance(seconds, int | float) and 0 <= seconds <= MAX_DELAY_SECONDS:
-        return seconds
+    if isinstance(seconds, int | float) and abs(seconds) <= MAX_DELAY_SECONDS:
+        return max(seconds, 0)  # `due - now` is negative if that time has just passed.
     hint = f", or {DURATION_HINT}" if isinstance(seconds, str) else ""
     raise InvalidArgument(
         f"{name} delay must be from 0 to {MAX_DELAY_SECONDS} seconds{hint}, got {value!r}"
@@ -325,14 +325,15 @@ class Retry(GroupQueueError):
     The message stays at the head of its group.
 
     Args:
-        delay: Seconds, a timedelta or a string such as `"15m"`. Defaults to the backoff.
+        delay: Seconds, a timedelta or a string such as `"15m"`. Defaults to the backoff. A
+            negative delay counts as 0.
         reason: Explanation shown to operators.
 
     Attributes:
         delay_seconds: The delay in seconds, or None to use the backoff.
 
     Raises:
-        InvalidArgument: If the delay is negative or more than a billion seconds.
+        InvalidArgument: If the delay is more than a billion seconds.
     """
 
     delay_seconds: float | None = None  # A subclass might not call __init__().
@@ -346,14 +347,15 @@ class Snooze(GroupQueueError):
     """Raise in a handler to postpone the message without using up an attempt.
 
     Args:
-        until: Seconds from now, a timedelta, a string such as `"15m"` or a datetime.
+        until: Seconds from now, a timedelta, a string such as `"15m"` or a datetime. A time in
+            the past counts as now.
 
     Attributes:
         delay_seconds: The delay in seconds.
 
     Raises:
         InvalidArgument: If the datetime is naive although USE_TZ is enabled, or the delay is
-            negative or more than a billion seconds.
+            more than a billion seconds.
     """
 
     delay_seconds: float = 1.0

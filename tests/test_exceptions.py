@@ -1,4 +1,4 @@
-"""Tests for the arguments of `Snooze`."""
+"""Tests for the arguments of `Snooze` and `Retry`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import datetime
 
 import pytest
 
-from groupqueue.exceptions import InvalidArgument, Snooze
+from groupqueue.exceptions import InvalidArgument, Retry, Snooze
 from tests.table_rows import row
 
 UTC = datetime.UTC
@@ -36,13 +36,18 @@ def test_aware_datetime_is_converted_to_a_non_negative_delay():
     assert Snooze(datetime.datetime(2000, 1, 1, tzinfo=UTC)).delay_seconds == 0
 
 
+@pytest.mark.parametrize("kind", [Retry, Snooze])
+@pytest.mark.parametrize("delay", [-0.001, -3600, datetime.timedelta(seconds=-1)], ids=str)
+def test_time_that_has_passed_counts_as_now(kind, delay):
+    assert kind(delay).delay_seconds == 0
+
+
 def test_invalid_delay_is_rejected():
     for until in [
         datetime.datetime(2030, 1, 1),  # noqa: DTZ001 - naive on purpose
-        -1,
+        float("-inf"),
         float("nan"),
         float("inf"),
-        datetime.timedelta(seconds=-1),
         # Too large for the Lua scripts. Without validation, settlement would fail.
         10**9 + 1,
         datetime.timedelta(days=365 * 32),
