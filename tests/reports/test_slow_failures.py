@@ -40,6 +40,17 @@ def test_retry_is_only_said_to_wait_for_a_turn_once_it_is_due(
         assert ("for a turn" in text) == is_waiting
 
 
+@pytest.mark.parametrize("delay", [0, 3600])
+@pytest.mark.parametrize(("failures", "is_reported"), [(1, False), (2, True)])
+def test_one_failure_is_not_reported_as_repeated(site, delay, failures, is_reported):
+    fail_slowly(site, delay)
+    site.client.hset(site.key("failures"), "order", f"{failures} {site.ms_ago(10 * MINUTE)}")
+    site.report(handled=1)
+
+    problems = find_problems(site.queue, site.queue.snapshot(), None)
+    assert ("keeps-failing" in {problem.id for problem in problems}) == is_reported
+
+
 @pytest.mark.parametrize(
     ("threads", "handled", "is_reported"), [(1, 0, True), (4, 0, False), (1, 100, False)]
 )

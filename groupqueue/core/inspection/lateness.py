@@ -80,6 +80,8 @@ class FailingMessage(NamedTuple):
     first_failed_at: datetime.datetime
     seconds: float
     """How long it has been failing, not counting a retry that is due or running."""
+    has_failed_once: bool = False
+    """Whether it's still waiting for the outcome of its first retry."""
 
 
 class Expiry(NamedTuple):
@@ -168,7 +170,7 @@ def _decode_expiries(entries: list[bytes]) -> list[Expiry]:
 
 
 def _decode_failing(row: list[Any]) -> FailingMessage:
-    group, label, depth, first_failed_ms, failing_ms = row
+    group, label, depth, first_failed_ms, failing_ms, has_failed_once = row
     topic, name = split_label(decode_text(label))
     return FailingMessage(
         group=decode_text(group),
@@ -177,6 +179,7 @@ def _decode_failing(row: list[Any]) -> FailingMessage:
         blocked_messages=max(0, depth - 1),
         first_failed_at=from_epoch_ms(first_failed_ms),
         seconds=failing_ms / 1000,
+        has_failed_once=bool(has_failed_once),
     )
 
 

@@ -12,7 +12,8 @@
 --   recorded depth  the group's score in `deep`, or 0
 --   head            the first element, or "" if it is large
 --   arrivals        how many of its messages were published in the second half of the head's age
---   failing message {group, label, depth, first failure in ms, how long it has been failing in ms}
+--   failing message {group, label, depth, first failure in ms, how long it has been failing in ms, 1 if it has failed only
+--                   once or else 0}
 --   tier            {tier, half of its longest wait in ms, how many groups have arrived in that time}
 --   expiries        {member, score, …}, see worker/_streaks.lua
 --   deferred        the names of old groups that this call didn't describe
@@ -224,7 +225,8 @@ local function describe_failing(group, failures)
   -- A retry that is due or running may succeed, so the time since the last failure only counts during a backoff.
   local until_ms = tonumber(last_ms or first_ms)
   if is_backing_off(group) then until_ms = shard.now_ms end
-  return { reported_name, label or "", depth, first_ms, until_ms - first_ms }
+  local has_failed_once = not inherited and string.match(failures, "^%d+") == "1"
+  return { reported_name, label or "", depth, first_ms, until_ms - first_ms, has_failed_once and 1 or 0 }
 end
 
 -- Add a group's or subgroup's head to `failing`, if it is a failing message.

@@ -176,7 +176,7 @@ def _check_retrying(evidence: Evidence, messages: list[FailingMessage]) -> Itera
     head_ids = {late.view.group: late.view.head_id for late in evidence.groups}
     by_name: dict[str, list[FailingMessage]] = {}
     for message in messages:
-        if not message.blocked_messages:
+        if not message.blocked_messages and not message.has_failed_once:
             by_name.setdefault(message.name, []).append(message)
     for longest, *others in list(by_name.values())[:MAX_LISTED]:
         message_id = head_ids.get(longest.group, "")
