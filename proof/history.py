@@ -17,7 +17,6 @@ from groupqueue.core.messages import ID_LENGTH, Envelope, EnvelopeOptions, Lease
 from proof.script_tracing import history_key
 
 _PAGE_SIZE = 1000
-_ISOLATED_MODE, _FIRST_TURNS_MODE = 2, 3
 _UNLIMITED_TURNS = 400
 _TURNS_REPLY_INDEX = 8
 
@@ -232,14 +231,14 @@ def get_lease_rows(operation: Operation) -> list[LeaseRow]:
 
 def has_turn_limit(operation: Operation) -> bool:
     """Return whether a call says how many retries of slow failures it accepts."""
-    return _get_mode(operation) >= _FIRST_TURNS_MODE
+    return _get_turns_argument(operation).isdigit()
 
 
 def get_offered_turns(operation: Operation) -> int:
     """Return how many turns a fetch or claim may use."""
     if has_turn_limit(operation):
-        return _get_mode(operation) - _FIRST_TURNS_MODE
-    return 0 if _get_mode(operation) == _ISOLATED_MODE else _UNLIMITED_TURNS
+        return int(_get_turns_argument(operation))
+    return 0 if _get_turns_argument(operation) == b"isolated" else _UNLIMITED_TURNS
 
 
 def get_reported_turns(operation: Operation) -> int | None:
@@ -250,8 +249,8 @@ def get_reported_turns(operation: Operation) -> int | None:
     return int(used)
 
 
-def _get_mode(operation: Operation) -> int:
-    return int(operation.args[12]) if operation.script == "fetch" else 0
+def _get_turns_argument(operation: Operation) -> bytes:
+    return operation.args[12] if operation.script == "fetch" else b""
 
 
 def settlements(operation: Operation) -> list[Settlement]:

@@ -251,8 +251,8 @@ def test_turns_are_checked(run: Run):
     assert "without a slow failure" in check_failures(b"1 1 0 0 0 1")
     assert "longer than it has failed" in check_failures(b"1 1 0 0 0 86400000")
     assert "but reported 0" in run.check_altered(reply=last.reply[:-1])
-    assert "but offered 0" in run.check_altered(args=(*last.args[:-1], b"3"))
-    assert "doesn't expect them" in run.check_altered(args=(*last.args[:-1], b"1"))
+    assert "but offered 0" in run.check_altered(args=(*last.args[:-1], b"0"))
+    assert "doesn't expect them" in run.check_altered(args=(*last.args[:-1], b"all"))
 
 
 def test_only_parking_raises_the_command_limit(run: Run):

@@ -16,8 +16,9 @@
 -- ARGV[10] queue_rate    string   "<interval in µs> <burst>", or "" for no limit
 -- ARGV[11] group_rate    string   same format as queue_rate
 -- ARGV[12] settlements   integer  0..400
--- ARGV[13] mode          integer  1 adds `places` to the reply; 2 also claims only quarantined messages; 3 + n is like
---                                 1, but offers only n turns to retries; see worker/_slow_retries.lua
+-- ARGV[13] turns         string   how many retries of slow failures may be claimed; see worker/_slow_retries.lua.
+--                                 "all" sets no limit, "" also omits `places` from the reply, and "isolated" claims
+--                                 only quarantined messages
 -- then per settlement: outcome, group, token, id, value, error, details, task_id, task_detail; see
 -- worker/_settle.lua. An ack omits value, error and details. The last two are only sent with task results.
 -- The outcome is "<outcome> <done> <batch size> <unused> <result TTL in ms> <the task's index in the lease>",
@@ -32,7 +33,7 @@
 --   places         optional; the score that each lease's group had when it was claimed, separated by spaces
 --   paused_topics  optional, with leases; the paused topics, each after a newline
 --   cancelled      optional {group, id, …} of cancelled tasks that a settlement or a claim has removed
---   turns          optional, from mode 3: {how many turns were used, how many retries still wait}
+--   turns          optional, with a limit: {how many turns were used, how many retries still wait}
 -- Invariants: settling requires the token and the head's id. A group is leased to one worker at a time. A
 -- fetch that leaves due groups unclaimed wakes another worker. An abandoned fetch claims nothing; see
 -- `recover`.
@@ -49,7 +50,6 @@
 --@include is_fetch_abandoned
 --@lazy read_topic_pauses
 --@lazy count_waiting_retries
-local FIRST_TURNS_MODE = 3
 local STILL_PROMOTING = -2
 local FIRST_SETTLEMENT_OFFSET = 14
 
@@ -65,11 +65,10 @@ local threshold = tonumber(ARGV[9])
 local queue_rate = ARGV[10]
 local group_rate = ARGV[11]
 local settlement_count = tonumber(ARGV[12])
-local mode = tonumber(ARGV[13])
-local wants_places = mode ~= 0
-local is_isolated = mode == 2
-local has_turn_limit = mode >= FIRST_TURNS_MODE
-local turns = has_turn_limit and mode - FIRST_TURNS_MODE or UNLIMITED_TURNS
+local turn_limit = tonumber(ARGV[13])
+local wants_places = ARGV[13] ~= ""
+local is_isolated = ARGV[13] == "isolated"
+local turns = turn_limit or UNLIMITED_TURNS
 
 -- Decode `count` settlements from ARGV[offset] onwards, and return them and the offset of the next argument. Set
 -- `shard.has_unused` and `shard.has_task_results` if any settlement has these parts.
@@ -195,7 +194,7 @@ elseif min_tier > 0 and is_lower_tier_due(shard, min_tier) then
 end
 if is_promoting then wait_ms = STILL_PROMOTING end
 local turns_reply
-if has_turn_limit and request.retries then
+if turn_limit and request.retries then
   turns_reply = { turns - request.retries.turns, count_waiting_retries(shard, min_tier) }
 end
 return build_reply(shard, results, leases, wait_ms, places, turns_reply)

@@ -31,8 +31,6 @@ ALL_FETCHES = 2**53
 STILL_PROMOTING = -2
 """The wait time that a fetch returns while due messages are still being added to their groups."""
 _SINGLE_AND_MARK_LAST = 0
-_ISOLATED_MODE = 2
-_FIRST_TURNS_MODE = 3
 _FETCH_REPLY_DEFAULTS = (None, None, None, (), (), b"", b"", ())
 """A fetch omits the empty fields at the end of its reply."""
 
@@ -159,9 +157,11 @@ def fetch(
         )
     if mark_last and batch == 1:
         batch = _SINGLE_AND_MARK_LAST
-    mode = int(with_places) if turns is None else _FIRST_TURNS_MODE + turns
+    offered_turns: Argument = "all" if with_places else ""
     if is_isolated:
-        mode = _ISOLATED_MODE
+        offered_turns = "isolated"
+    elif turns is not None:
+        offered_turns = turns
     arguments: list[Argument] = [
         worker_id,
         number,
@@ -175,7 +175,7 @@ def fetch(
         rates.queue.argument if rates.queue else "",
         rates.group.argument if rates.group else "",
         len(settlements),
-        mode,
+        offered_turns,
     ]
     _add_settlements(arguments, settlements)
     if history:
