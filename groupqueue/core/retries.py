@@ -17,7 +17,7 @@ LIMIT_REASONS = ("max_attempts", "max_block", "retry_for")
 """The reasons that are recorded when a message reaches a limit set by one of these options."""
 OUTAGE_SECONDS = 3600.0
 SLOW_FAILURE_SECONDS = 0.1
-"""If an attempt fails after this long, its retry only gets a share of the threads."""
+"""A failure that takes less time never makes its retry wait for a turn."""
 FAILOVER_SECONDS, MAX_FAILOVER_SECONDS = 30, 300
 """How long a call waits for a new primary. The server deduplicates retries for ten minutes."""
 

@@ -138,6 +138,11 @@ class OwnedLease:
     """The exception that caused the settlement, kept until its signals have been sent."""
 
     @property
+    def used_turn(self) -> bool:
+        """Whether this is the retry of a slow failure. Its claim always reports a waiting time."""
+        return self.waited_ms > 0
+
+    @property
     def delivery(self) -> Delivery | None:
         """The first unfinished message or else the last one, or None if none could be decoded."""
         deliveries = self.deliveries

@@ -13,6 +13,7 @@ from typing import NoReturn
 from groupqueue import Delivery, Reject, Retry, handler
 from groupqueue.core.retries import SLOW_FAILURE_SECONDS
 from groupqueue.exceptions import Snooze
+from groupqueue.worker.dispatch import retry_share
 from proof.event_log import Recorder
 from proof.soak.config import RunConfig, get_run_config
 from proof.soak.settings import HANDLER_TIMEOUT_SECONDS, VISIBILITY_SECONDS
@@ -20,6 +21,9 @@ from proof.soak.settings import HANDLER_TIMEOUT_SECONDS, VISIBILITY_SECONDS
 SLOW_SECONDS = 0.1
 OVERSLEEP_SECONDS = 1.7 * VISIBILITY_SECONDS
 HUNG_SECONDS = 20 * HANDLER_TIMEOUT_SECONDS
+
+# Let brief failures make their retries wait for turns, so that testing those costs little time.
+retry_share.HANG_SECONDS = SLOW_FAILURE_SECONDS
 
 
 class InjectedError(Exception):

@@ -15,9 +15,14 @@ from tests.worker.developer_site import Site
 
 ORDERS = 16
 TASKS = """
-import asyncio, time
+import asyncio, contextlib, time
 from django.conf import settings
 from groupqueue.tasks import task
+
+with contextlib.suppress(ImportError):  # Version 0.6 has no turns.
+    from groupqueue.worker.dispatch import retry_share
+
+    retry_share.HANG_SECONDS = 0.1
 
 EVENTS = settings.BASE_DIR / "events"
 RETRIED = {"backoff": (0.001, 0.001)}
@@ -78,10 +83,29 @@ def hang(number):
     request(number)
 """
 FIXED_RESTS = """
-from groupqueue.worker.dispatch import retry_share, shard_rotation
+from groupqueue.worker.dispatch import shard_rotation
 
-retry_share.MIN_REST_SECONDS = 3600
+retry_share.MIN_HANGS = 5
+retry_share.LONG_REST_SECONDS = 3600
 shard_rotation.BUSY_POLL_SECONDS = 0.1  # Every shard is polled after even the shortest attempt.
+"""
+ORDINARY_TASKS = """
+from groupqueue.tasks import enqueue_many
+
+retry_share.HANG_SECONDS = 3600  # No machine is so slow that the failures add up to this.
+retry_share.LONG_REST_SECONDS = 3600
+
+@task(takes_context=True, expires_in="1h", **RETRIED)
+def code(context, number):
+    time.sleep(0.11)
+    if context.attempt < 3:
+        raise ValueError("502")
+    record(f"sent {number}")
+
+@task
+def product():
+    time.sleep(0.05)
+    record("product 0")
 """
 HANDLERS = """
 from groupqueue import handler
@@ -157,6 +181,18 @@ def test_retries_leave_threads_free_and_then_drain_on_all(shop, call, shards):
         events = shop.read()
         for number in range(ORDERS):
             assert events.index(f"charged {number}") < events.index(f"shipped {number}")
+
+
+def test_ordinary_retries_pass_an_import_of_a_lower_priority(shop):
+    shop.site.append("shop/tasks.py", ORDINARY_TASKS)
+    shop.site.call("enqueue_many(product.using(priority=-100), [()] * 100)")
+    shop.site.call("enqueue_many(code.using(priority=100), [(n,) for n in range(3)])")
+    shop.site.start("--processes=1")
+    shop.wait_for("sent", 3)
+
+    events = [line.split()[0] for line in shop.read()]
+    last_code = max(index for index, event in enumerate(events) if event == "sent")
+    assert events[:last_code].count("product") < 20
 
 
 def test_single_thread_runs_new_tasks_after_one_attempt(shop):

@@ -53,7 +53,7 @@ local function get_due_after_move(shard, name, tier)
   -- A batching window doesn't migrate. The next claim in the target shard opens the rest of the window again.
   if get_gathering(shard, name) then return now end
   -- Neither does the line in which a retry waits for a turn. The next claim adds it to the target's line.
-  local retry = shard.size.errors > 0 and read_waiting_retry(shard, name, tier)
+  local retry = shard.size.slow > 0 and read_waiting_retry(shard, name, tier)
   if retry then return format_int(retry.since_ms) end
   local due = redis.call("ZSCORE", shard.prefix .. ":ready:" .. tier, name)
   -- `unpack` gives a paused group its infinite score again.

@@ -5,7 +5,7 @@
 --   slow            group → its record, from its head's first slow failure on. A quick failure doesn't end it, because
 --                   an overloaded service refuses some calls and leaves others hanging
 --   retries:<line>  group → its rank; see join_line
---   retried:<line>  when a retry from that line last failed slowly
+--   retried:<line>  the time until which other work goes first, because a retry from that line has failed slowly
 -- Each tier has a line, "<tier>". Each concurrent group has another, "/<group>", for the retries that lack a slot.
 --
 -- These keys are only an index. An entry is valid while its group has the score with which it was parked, so any other
@@ -22,6 +22,7 @@
 --@const SLOW_TTL_SECONDS "86400"
 -- As many as a fetch can claim. Workers offer this once the retries have stopped failing.
 --@const UNLIMITED_TURNS 400
+--@const MAX_SLOT_REST_MS 10000
 
 --@define read_slow_record
 -- Return the record of a group's head, or nil.
@@ -72,14 +73,29 @@ end
 --@include get_parent_group
 --@include read_slow_record
 --@include write_slow_record
+--@include try_read
+local HANG_MS = 1000
+local MIN_HANGS = 30
+
+-- Return how long a concurrent group's retries rest after one has failed. This mirrors the rests of retry_share.py, but
+-- counts the retries that wait for a slot instead of the attempts that have hung.
+local function get_slot_rest_ms(shard, parent, record)
+  local attempt_ms = math.max(0, shard.now_ms - record.since_ms)
+  local waiting = try_read("ZCARD", shard.prefix .. ":retries:/" .. parent) or 0
+  if attempt_ms >= HANG_MS and waiting >= MIN_HANGS then return MAX_SLOT_REST_MS end
+  return math.min(attempt_ms, MAX_SLOT_REST_MS)
+end
+
 local function record_slow_failure(shard, settlement)
   local group = settlement.group
   local record = read_slow_record(shard, group)
   if record then -- This attempt was such a retry itself.
-    local now = format_score(shard.now)
+    redis.call("SET", shard.prefix .. ":retried:" .. settlement.tier, format_score(shard.now), "EX", SLOW_TTL_SECONDS)
     local parent = get_parent_group(group)
-    redis.call("SET", shard.prefix .. ":retried:" .. settlement.tier, now, "EX", SLOW_TTL_SECONDS)
-    if parent then redis.call("SET", shard.prefix .. ":retried:/" .. parent, now, "EX", SLOW_TTL_SECONDS) end
+    if parent then
+      local rest_end = format_score(shard.now + get_slot_rest_ms(shard, parent, record))
+      redis.call("SET", shard.prefix .. ":retried:/" .. parent, rest_end, "EX", SLOW_TTL_SECONDS)
+    end
   else
     local id = string.sub(redis.call("LINDEX", settlement.list, "0") or "", 1, ID_LENGTH)
     record = { id = id, first_ms = shard.now_ms, waited_ms = 0, since_ms = 0, parked_ms = 0 }
@@ -88,7 +104,7 @@ local function record_slow_failure(shard, settlement)
 end
 
 --@define get_retried_ms
--- Return when a retry from a line last failed slowly, or 0.
+-- Return the time until which other work goes before a line's retries, or 0.
 --@include try_read
 local function get_retried_ms(shard, line)
   return tonumber(try_read("GET", shard.prefix .. ":retried:" .. line) or "") or 0
@@ -197,8 +213,7 @@ end
 --@include get_width
 --@include get_subgroups
 --@include get_retried_ms
-local SLOT_REST_MS = 10000
-local REST_INTERVALS = 2 -- So that even a slow rate allows another message during the rest.
+local REST_INTERVALS = 2 -- A rate limit extends the rest, so that it allows another message meanwhile.
 
 local function has_slot_for_retry(shard, request, subgroup, parent)
   local width = get_width(shard, parent) or 1
@@ -210,8 +225,10 @@ local function has_slot_for_retry(shard, request, subgroup, parent)
   if request.retries.is_unlimited then return true end
   local rate = get_rate(shard, parent, request.group_rate)
   if width == 1 or rate then
-    local rest_ms = math.max(SLOT_REST_MS, rate and REST_INTERVALS * rate.interval_us / 1000 or 0)
-    local is_resting = math.abs(shard.now - get_retried_ms(shard, "/" .. parent)) <= rest_ms
+    local left_ms = get_retried_ms(shard, "/" .. parent) - shard.now
+    local extension_ms = rate and REST_INTERVALS * rate.interval_us / 1000 or 0
+    local has_clock_jumped_back = left_ms > MAX_SLOT_REST_MS + 1 -- The stored time is rounded.
+    local is_resting = left_ms + extension_ms > 0 and not has_clock_jumped_back
     local has_other_messages = (try_read("LLEN", shard.prefix .. ":q:" .. parent) or 0) > 0
     if is_resting and has_other_messages then return false end
   end

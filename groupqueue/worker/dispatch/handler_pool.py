@@ -171,7 +171,7 @@ class HandlerPool:
         try:
             if call_ended.receivers:
                 signals.send(call_ended, None, call=call, result=result)
-            if result.settlement or call.leases[0].waited_ms:  # Not an ordinary success.
+            if result.settlement or call.leases[0].used_turn:  # Not an ordinary success.
                 result = self.retry_share.record_result(call, result)
             if following := finish_call(self._table, call, result, is_stopping=self.is_stopping):
                 return following

@@ -5,11 +5,17 @@ wait in Redis for a *turn*, which a fetch offers if this process has room in the
 lua/worker/_slow_retries.lua. The share ignores the task and the error, so it doesn't matter how
 many tasks call the service, and first attempts are never held back.
 
-- Retries may use a quarter of the threads, and at least one. They may use more while half of the
-  threads stay free.
-- After a retry has failed slowly again, its turn *rests* until no other work is due, or for a
-  limited time. This is what protects a process that has a single thread.
-- Retries that succeed enlarge the share, until it has no limit. A slow failure resets it.
+A retry is held back only in proportion to the time that failures have wasted:
+
+1. A call needs turns once its failed attempts have taken a second in total.
+2. Retries may use half of the threads. Successes enlarge that share until it has no limit, and a
+   slow failure resets it.
+3. An attempt that alone takes a second to fail has *hung*. Until a retry succeeds, the share is
+   then a quarter of the threads, or more while half of them stay free.
+4. A single thread can't be shared, so a retry that fails leaves it to other work for as long as the
+   attempt took. The turn *rests* meanwhile, unless no other work is due.
+5. After many hangs without a successful retry, a turn rests for at least ten seconds, with any
+   number of threads.
 """
 
 from __future__ import annotations
@@ -27,16 +33,24 @@ from groupqueue.worker.lease_table import LeaseTable
 from groupqueue.worker.leases import FINISHED
 from groupqueue.worker.options import WorkerOptions
 
-MIN_REST_SECONDS = 10.0
-# More than one, so that a service that answers now and then doesn't get every thread.
-SUCCESSES_PER_THREAD = 2
+# The time that a call may waste before it needs turns. An attempt that takes all of it has hung.
+HANG_SECONDS = 1.0
+# This many hung attempts, without a successful retry, start the long rests. A few calls that fail
+# several times don't reach it.
+MIN_HANGS = 30
+LONG_REST_SECONDS = 10.0
+# Less than one, so that a service that answers now and then doesn't get every thread.
+THREADS_PER_SUCCESS = 0.5
 UNLIMITED_TURNS = MAX_LEASES_PER_CALL
 
 
 class _EndedCall(NamedTuple):
-    had_turn: bool
-    is_slow_failure: bool
-    rest_until: float
+    """A slow failure, or a retry that has used a turn and succeeded."""
+
+    used_turn: bool
+    has_failed: bool
+    seconds: float
+    ended_at: float
 
 
 class RetryShare:
@@ -51,8 +65,12 @@ class RetryShare:
         self._table = table
         self._ended: deque[_EndedCall] = deque()
         """The results that the dispatcher hasn't applied yet."""
-        self._successes = 0
-        """The number of retries that have succeeded since the last slow failure."""
+        self._half = max(1, table.concurrency // 2)
+        self._quarter = max(1, table.concurrency // 4)
+        self._share: float = self._quarter  # This process may replace one that has hung.
+        """The number of threads that retries may use even if other work is due."""
+        self._hangs = 0
+        """The number of attempts that have hung since a retry last succeeded."""
         self._rests: list[float] = []
         """For each resting turn, the monotonic time at which it's available again."""
         self._waiting: dict[ShardClient, bool] = {}
@@ -61,12 +79,12 @@ class RetryShare:
 
     def record_result(self, call: HandlerCall, result: CallResult) -> CallResult:
         """Record how a call has ended. Return its result, which is marked if it failed slowly."""
-        had_turn = call.leases[0].waited_ms > 0
-        is_slow_failure = result.is_failure and result.seconds >= SLOW_FAILURE_SECONDS
+        used_turn = call.leases[0].used_turn
+        is_slow_failure = _is_slow_failure(call, result)
         # A quick failure costs little, but doesn't show that the service is back.
-        if is_slow_failure or (had_turn and not result.is_failure):
-            rest_until = time.monotonic() + max(MIN_REST_SECONDS, result.seconds)
-            self._ended.append(_EndedCall(had_turn, is_slow_failure, rest_until))
+        if is_slow_failure or (used_turn and not result.is_failure):
+            ended = _EndedCall(used_turn, is_slow_failure, result.seconds, time.monotonic())
+            self._ended.append(ended)
         settlement = result.settlement
         if not is_slow_failure or settlement is None or result.exhausted_reason is not None:
             return result
@@ -124,7 +142,7 @@ class RetryShare:
         # If each process only lives for a few calls, this could starve the retries.
         has_limit = options.max_messages or options.max_seconds or options.max_messages_per_child
         if self._table.concurrency == 1 and not has_limit:
-            self._rests.append(time.monotonic() + MIN_REST_SECONDS)
+            self._rests.append(time.monotonic() + LONG_REST_SECONDS)
 
     def end_rests(self) -> None:
         """Make the resting turns available, because no other work is due."""
@@ -133,11 +151,11 @@ class RetryShare:
     def _count_free_turns(self) -> int:
         table = self._table
         # Count first: a call's result is recorded before its lease finishes, so none is missed.
-        retrying = sum(owned.waited_ms > 0 and owned.state < FINISHED for owned in table.all())
+        retrying = sum(owned.used_turn and owned.state < FINISHED for owned in table.all())
         load = table.load
         self._apply_results()
         self.is_active = bool(retrying or self._rests or self._waiting)
-        share = max(1, table.concurrency // 4) + self._successes // SUCCESSES_PER_THREAD
+        share = int(self._share)
         if share > table.concurrency:
             return UNLIMITED_TURNS
         turns = max(share - retrying, table.concurrency // 2 - load) - len(self._rests)
@@ -146,8 +164,31 @@ class RetryShare:
     def _apply_results(self) -> None:
         while self._ended:
             ended = self._ended.popleft()
-            self._successes = 0 if ended.is_slow_failure else self._successes + 1
-            if ended.is_slow_failure and ended.had_turn:
-                self._rests.append(ended.rest_until)
+            if ended.has_failed:
+                self._apply_failure(ended)
+            else:
+                self._share = max(self._share + THREADS_PER_SUCCESS, self._half)
+                self._hangs = 0
+                self._rests.clear()
         now = time.monotonic()
         self._rests = [until for until in self._rests if until > now]
+
+    def _apply_failure(self, ended: _EndedCall) -> None:
+        has_hung = ended.seconds >= HANG_SECONDS
+        if has_hung:
+            self._hangs += 1
+        self._share = self._quarter if self._hangs else self._half
+        if not ended.used_turn:
+            return
+        if has_hung and self._hangs >= MIN_HANGS:
+            self._rests.append(ended.ended_at + max(ended.seconds, LONG_REST_SECONDS))
+        elif self._table.concurrency == 1:
+            self._rests.append(ended.ended_at + ended.seconds)
+
+
+def _is_slow_failure(call: HandlerCall, result: CallResult) -> bool:
+    if not result.is_failure or result.seconds < SLOW_FAILURE_SECONDS:
+        return False
+    # The durations of earlier attempts aren't stored, so assume that they were like this one.
+    wasted_seconds = result.seconds * call.leases[0].lease.deliveries
+    return wasted_seconds >= HANG_SECONDS

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import pytest
 import redis
 
 from groupqueue import get_queue, publish
+from groupqueue.conf import get_config
 from groupqueue.core import calls
 from groupqueue.core.calls.worker import Preference
 from groupqueue.core.calls.worker.lease_rows import decode_lease, decode_waited_ms
@@ -16,6 +19,7 @@ from groupqueue.transport.connections import get_transport
 from groupqueue.worker.dispatch.retry_share import UNLIMITED_TURNS
 from support.servers import wait_until
 from tests.management.conftest import run_cli
+from tests.reports.problem_site import Site
 
 HOUR_MS = 3_600_000
 
@@ -63,6 +67,15 @@ def shard(default_client):
     shard = Shard(default_client)
     yield shard
     assert not shard.queue.check_integrity().faults
+
+
+@pytest.fixture
+def pass_time(default_client, settings, monkeypatch):
+    """Stop the clock of the scripts, and return a function that advances it by some seconds."""
+    site = Site(default_client, settings, monkeypatch)
+    default_client.set("clock", site.ms_ago(0) * 1000)
+    site.replace_clock('{ 0, redis.call("GET", "clock") }')
+    return lambda seconds: default_client.incrby("clock", round(seconds * 1e6))
 
 
 def test_new_group_passes_any_number_of_due_retries(shard):
@@ -160,20 +173,41 @@ def test_retries_leave_half_of_the_slots_until_they_succeed(shard):
     assert len(shard.fetch(*acks, groups=10, turns=UNLIMITED_TURNS)) == 4
 
 
-@pytest.mark.parametrize(("width", "rate"), [(1, None), (4, "1/h")])
-@pytest.mark.parametrize(("failed_hours_ago", "failures"), [(0, 0), (3, 1)])
-def test_other_calls_go_first_if_a_limit_cannot_be_divided(
-    shard, width, rate, failed_hours_ago, failures
-):
-    shard.add_retries("hooks", "hooks", width=4)
-    shard.fail(*shard.fetch(groups=1, turns=1), delay=3600)
-    publish("charge", {}, group="hooks", width=width)
-    seconds, _ = shard.client.time()
-    failed_ms = seconds * 1000 - failed_hours_ago * HOUR_MS
-    assert shard.client.set(shard.key("retried:/hooks"), failed_ms, xx=True, keepttl=True)
+class Rest(NamedTuple):
+    seconds: float
+    attempt_seconds: float
+    waiting_retries: int = 1
+    rate: str | None = None
+    """If there is none, the group has a single slot."""
 
-    [lease] = shard.fetch(groups=1, turns=1, rates=Rates(None, rate and parse_rate(rate)))
-    assert lease.failures == failures
+
+@pytest.mark.parametrize(
+    "rest",
+    [
+        Rest(0.3, attempt_seconds=0.3),
+        Rest(10, attempt_seconds=60),
+        Rest(0.3, attempt_seconds=0.3, waiting_retries=30),
+        Rest(10, attempt_seconds=1, waiting_retries=30),
+        Rest(2.3, attempt_seconds=0.3, rate="1/s"),
+        Rest(124, attempt_seconds=4, rate="1/m"),
+    ],
+    ids=str,
+)
+@pytest.mark.parametrize("moment", ["during", "after", "before the clock jumped back"])
+def test_other_calls_go_first_if_a_limit_cannot_be_divided(pass_time, shard, rest, moment):
+    shard.add_retries(*["hooks"] * (1 + rest.waiting_retries), width=4)
+    [retry] = shard.fetch(groups=1, turns=1)
+    pass_time(rest.attempt_seconds)
+    publish("charge", {}, group="hooks", width=4 if rest.rate else 1)
+    if not rest.rate:
+        assert shard.claim(turns=1) == []  # The other retries now wait for the slot.
+    shard.fail(retry, delay=3600)
+    pass_time(rest.seconds * (1.1 if moment == "after" else 0.9))
+    if moment == "before the clock jumped back":
+        shard.client.incrbyfloat(shard.key("retried:/hooks"), HOUR_MS)
+
+    [lease] = shard.fetch(groups=1, turns=1, rates=Rates(None, rest.rate and parse_rate(rest.rate)))
+    assert (lease.failures == 0) == (moment == "during")
 
 
 def test_retry_keeps_waiting_for_a_turn_in_its_new_tier(shard):
@@ -209,6 +243,17 @@ def test_retry_expires_while_it_waits(shard):
 
     wait_until(shard.claim, "the next message")
     assert shard.queue.snapshot().counters["expired"] == 1
+
+
+def test_step_behind_a_waiting_retry_starts_as_soon_as_that_expires(pass_time, shard):
+    shard.add_retries("order", expires_in=20)
+    publish("ship", {}, group="order")
+    assert shard.claim() == []
+
+    pass_time(21)  # Parking lasts for at least 30 seconds.
+
+    [lease] = shard.fetch(groups=1)
+    assert b"ship" in lease.payload
 
 
 def test_lease_that_is_given_back_needs_another_turn(shard):
@@ -247,6 +292,19 @@ def test_resharding_moves_the_waiting_retries(shard):
 
     assert shard.claim() == []
     assert sorted(shard.claim(turns=10)) == groups
+
+
+def test_waiting_retries_are_due_in_their_new_shard(shard):
+    groups = [f"order-{number}" for number in range(8)]
+    shard.add_retries(*groups)
+    assert shard.claim() == []
+    assert run_cli("reshard", "--to=2", "--allow-previous").code == 0
+
+    prefix = get_config("default").shards.prefix(1)
+    call = calls.worker.fetch(prefix, "worker", [], 10, visibility_ms=HOUR_MS, turns=10)
+    moved = [lease.group for lease in shard.queue.perform(call).leases]
+    assert moved
+    assert sorted(moved + shard.claim(turns=10)) == groups
 
 
 def test_earlier_release_finds_the_retry_within_a_minute(shard):

@@ -7,10 +7,13 @@ from types import SimpleNamespace
 import pytest
 
 from groupqueue import handler, publish
-from groupqueue.core.settlements import Settlement
+from groupqueue.core.calls.worker.leases import ResultWithTurns
+from groupqueue.core.settlements import Note, Settlement, read_note
 from groupqueue.worker.call import AttemptOutcome, CallResult
 from groupqueue.worker.dispatch import retry_share
 from groupqueue.worker.dispatch.retry_share import UNLIMITED_TURNS, RetryShare
+from groupqueue.worker.dispatch.shard_client import ShardClient
+from groupqueue.worker.options import WorkerOptions
 from tests.worker.local_worker import LocalWorker
 
 pytestmark = pytest.mark.usefixtures("default_client")
@@ -23,6 +26,13 @@ def charge():
         raise TimeoutError
 
 
+@pytest.fixture
+def clock(monkeypatch):
+    clock = SimpleNamespace(now=0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(retry_share, "time", clock)
+    return clock
+
+
 def claim(worker: LocalWorker, *, waited_ms: int):
     publish("hanging.charge", {}, group=f"order-{len(worker.table)}")
     [owned] = worker.claim()
@@ -30,27 +40,123 @@ def claim(worker: LocalWorker, *, waited_ms: int):
     return owned
 
 
-def end_retry(worker: LocalWorker, share: RetryShare, *, fails: bool, seconds: float = 30) -> None:
-    call = worker.start(claim(worker, waited_ms=1))
+def end_retry(
+    worker: LocalWorker,
+    share: RetryShare,
+    *,
+    fails: bool,
+    seconds: float = 30,
+    attempt: int = 2,
+    used_turn: bool = True,
+) -> CallResult:
+    owned = claim(worker, waited_ms=int(used_turn))
+    owned.lease = owned.lease._replace(deliveries=attempt, failures=attempt - 1)
+    call = worker.start(owned)
     result = CallResult(call.deliveries, seconds)
     if fails:
-        result = CallResult(
-            (), seconds, AttemptOutcome.FAILED, Settlement.retry(call.leases[0].lease, 1)
-        )
-    worker.table.finish(call, share.record_result(call, result))
+        result = CallResult((), seconds, AttemptOutcome.FAILED, Settlement.retry(owned.lease, 1))
+    result = share.record_result(call, result)
+    worker.table.finish(call, result)
+    return result
 
 
-def test_rest_ends_although_other_work_never_does(monkeypatch):
+def create_busy_worker(threads: int) -> LocalWorker:
+    worker = LocalWorker(concurrency=threads)
+    for _ in range(threads - 1):
+        worker.start(claim(worker, waited_ms=0))
+    return worker
+
+
+def fail_first_attempts(worker: LocalWorker, share: RetryShare, count: int) -> None:
+    for _ in range(count):
+        end_retry(worker, share, fails=True, seconds=1, attempt=1, used_turn=False)
+
+
+@pytest.mark.parametrize(
+    ("seconds", "attempt", "needs_turn"),
+    [
+        (1, 1, True),
+        (0.9, 1, False),
+        (0.5, 2, True),
+        (0.3, 3, False),
+        (0.3, 4, True),
+        (0.09, 50, False),
+    ],
+)
+def test_call_needs_turns_once_it_has_wasted_a_second(seconds, attempt, needs_turn):
+    worker = LocalWorker()
+
+    result = end_retry(
+        worker,
+        RetryShare(worker.table),
+        fails=True,
+        seconds=seconds,
+        attempt=attempt,
+        used_turn=False,
+    )
+
+    assert (read_note(result.settlement) is Note.SLOW) == needs_turn
+
+
+def test_rest_ends_although_other_work_never_does(clock):
     worker = LocalWorker()
     share = RetryShare(worker.table)
-    clock = SimpleNamespace(now=0, monotonic=lambda: clock.now)
-    monkeypatch.setattr(retry_share, "time", clock)
     end_retry(worker, share, fails=True)
 
     clock.now = 29
     assert share.offer_turns(worker.create_client()) == 0
     clock.now = 31
     assert share.offer_turns(worker.create_client()) == 1
+
+
+@pytest.mark.parametrize(
+    ("threads", "hangs", "seconds", "rest_seconds"),
+    [
+        (1, 0, 0.5, 0.5),
+        (1, 20, 2, 2),
+        (4, 20, 2, 0),
+        (1, 30, 1, 10),
+        (4, 30, 1, 10),
+        (4, 30, 20, 20),
+        (1, 30, 0.5, 0.5),
+        (4, 30, 0.5, 0),
+    ],
+)
+def test_rest_depends_on_the_wasted_time(clock, threads, hangs, seconds, rest_seconds):
+    worker = create_busy_worker(threads)
+    share = RetryShare(worker.table)
+    fail_first_attempts(worker, share, hangs)
+    end_retry(worker, share, fails=True, seconds=seconds)
+
+    clock.now = 0.99 * rest_seconds
+    assert bool(share.offer_turns(worker.create_client())) == (not rest_seconds)
+    clock.now = rest_seconds
+    assert share.offer_turns(worker.create_client()) == 1
+
+
+def test_retries_get_half_of_the_threads_until_an_attempt_hangs():
+    worker = create_busy_worker(8)
+    share = RetryShare(worker.table)
+    turns = []
+    for seconds in (0.5, 1, 0.5):
+        end_retry(worker, share, fails=True, seconds=seconds)
+        turns.append(share.offer_turns(worker.create_client()))
+
+    assert turns == [4, 2, 2]
+
+
+@pytest.mark.usefixtures("clock")
+def test_one_success_ends_the_long_rests():
+    worker = create_busy_worker(8)
+    share = RetryShare(worker.table)
+    fail_first_attempts(worker, share, 30)
+    end_retry(worker, share, fails=True)
+    assert share.offer_turns(worker.create_client()) == 1
+
+    end_retry(worker, share, fails=False)
+    assert share.offer_turns(worker.create_client()) == 4
+    end_retry(worker, share, fails=True)
+    assert share.offer_turns(worker.create_client()) == 2
 
 
 def test_quick_failures_do_not_change_the_share():
@@ -73,9 +179,46 @@ def test_successes_lift_the_limit_until_a_retry_fails_slowly(busy, turns):
     assert share.offer_turns(worker.create_client()) == UNLIMITED_TURNS
 
     end_retry(worker, share, fails=True)
-    assert share.offer_turns(worker.create_client()) == turns - 1
-    share.end_rests()
     assert share.offer_turns(worker.create_client()) == turns
+
+
+@pytest.mark.usefixtures("clock")
+@pytest.mark.parametrize(
+    ("threads", "limit", "turns"),
+    [
+        (1, {}, 0),
+        (4, {}, 1),
+        (1, {"max_messages": 5}, 1),
+        (1, {"max_seconds": 5}, 1),
+        (1, {"max_messages_per_child": 5}, 1),
+    ],
+    ids=str,
+)
+def test_new_single_thread_starts_with_other_work_unless_it_is_short_lived(threads, limit, turns):
+    worker = LocalWorker(concurrency=threads)
+    share = RetryShare(worker.table)
+
+    share.start_resting(WorkerOptions(queues=("default",), **limit))
+
+    assert share.offer_turns(worker.create_client()) == turns
+
+
+def test_shards_get_turns_in_rotation():
+    worker = LocalWorker()
+    share = RetryShare(worker.table)
+    first, second = worker.create_client(), worker.create_client()
+
+    def fetch(client: ShardClient, *, can_start: bool = True) -> int:
+        turns = share.offer_turns(client)
+        reply = ResultWithTurns([], [], 0)
+        reply.used_turns, reply.has_waiting_retries = turns * can_start, True
+        share.record_fetch(client, turns, reply)
+        return reply.used_turns
+
+    assert [fetch(first), fetch(second)] == [1, 0]
+    assert [fetch(first), fetch(first), fetch(second), fetch(second)] == [1, 0, 1, 0]
+    # A shard that can't use its turn, for example because of a rate limit, doesn't keep it.
+    assert [fetch(first, can_start=False), fetch(second), fetch(second)] == [0, 1, 1]
 
 
 @pytest.mark.parametrize(
