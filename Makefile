@@ -48,7 +48,7 @@ endif
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo demo-admin test test-both test-all test-long test-browser test-windows model mutants fuzz simulate simulate-mutants soak commits deploys full-redis web-servers cluster matrix matrix-corners prereleases clients lint format constraints reference screenshots docs performance bench bench-workloads scale bench-peers bench-postgresql guard fleet fairness release clean
+.PHONY: help install demo demo-admin test test-both test-all test-long test-browser test-windows model mutants fuzz simulate simulate-mutants soak commits deploys full-redis web-servers cluster matrix matrix-corners prereleases clients lint format constraints reference screenshots docs performance bench bench-workloads everyday scale bench-peers bench-postgresql guard fleet fairness release clean
 .NOTPARALLEL:
 
 help: ## List the available targets
@@ -212,6 +212,9 @@ bench: $(TEST) ## Measure throughput and latency
 
 bench-workloads: $(TEST) ## Compare async handlers, tasks and other workloads with their goals (ONLY='task*')
 	@$(RUN) -m benchmarks.workloads --rounds $(ROUNDS) $(if $(ONLY),--only '$(ONLY)')
+
+everyday: $(TEST) ## Compare everyday workloads with other git refs (REFS='v1.2.2 main' ONLY='*hang*')
+	@$(RUN) -m benchmarks.workloads.everyday $(REFS) $(if $(ONLY),--only '$(ONLY)')
 
 bench-peers: $(TEST) ## Compare throughput with other queues
 	@$(RUN) -m benchmarks.peers

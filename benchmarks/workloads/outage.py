@@ -15,7 +15,6 @@ import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
 
 from benchmarks import report
 from benchmarks.peers.catalogue import Peer
@@ -26,17 +25,13 @@ from benchmarks.workloads.servers import reset, running_servers
 from support.servers import wait_until
 
 PROCESSES = 2
+ORDERS = 300
+# These times count from the first order, so that every queue has the same outage.
+FIRST_MAIL_SECONDS = 60
+MAILS = 60
+OUTAGE_SECONDS = 180
 TIMEOUT_SECONDS = 600
 NAMES = (contenders.TASK, contenders.CELERY, contenders.PROCRASTINATE.name)
-
-
-class Load(NamedTuple):
-    """The orders that arrive while the service hangs."""
-
-    orders: int
-    timeout_seconds: float
-    mails: int
-    """One mail is sent per second, from when every order has failed once."""
 
 
 def main() -> int:
@@ -47,13 +42,12 @@ def main() -> int:
     report.add_options(parser, "outage")
     parser.add_argument("--only", nargs="+", default=NAMES, help="patterns of the queues' names")
     options = parser.parse_args()
-    load = Load(math.ceil(300 * options.scale), 1.0, max(2, round(90 * options.scale)))
     with running_servers() as (project, _):
         result = contenders.measure_rounds(
             [peer for peer in contenders.END_TO_END if peer.name in NAMES],
             options.only,
             options.rounds,
-            lambda peer, environment: measure(project, peer, environment, load),
+            lambda peer, environment: measure(project, peer, environment, options.scale),
         )
     columns = {
         "Mail's wait, median (s)": ("median_seconds", 2),
@@ -74,9 +68,12 @@ def main() -> int:
     return int(bool(result["failures"]))
 
 
-def measure(project: Project, peer: Peer, environment: Environment, load: Load) -> dict[str, float]:
+def measure(
+    project: Project, peer: Peer, environment: Environment, scale: float
+) -> dict[str, float]:
     """Run one queue through an outage and the recovery from it."""
     project = contenders.configure(project, peer)._replace(handlers="notes")
+    orders, mails = math.ceil(ORDERS * scale), max(2, round(MAILS * scale))
     reset(project)
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -85,7 +82,6 @@ def measure(project: Project, peer: Peer, environment: Environment, load: Load) 
         variables = project.apply_to(environment).variables | {
             "OUTAGE_FOLDER": str(folder),
             "OUTAGE_PORT": str(service.getsockname()[1]),
-            "OUTAGE_TIMEOUT": str(load.timeout_seconds),
         }
         command = [environment.command[0], "-m", "benchmarks.workloads.programs.outage"]
 
@@ -100,14 +96,16 @@ def measure(project: Project, peer: Peer, environment: Environment, load: Load) 
 
         run("migrate")
         for _ in range(PROCESSES):
-            stack.enter_context(_running([*command, "work"], variables))
-        run("order", load.orders)
-        wait_for("failed", load.orders)
-        run("mail", load.mails)
-        mailed_at = wait_for("mailed", load.mails)
+            stack.enter_context(running([*command, "work"], variables, ROOT))
+        run("order", orders)
+        began_at = wait_until(lambda: [at for _, at in _read(folder, "started")], "an order")[0]
+        _sleep_until(began_at + FIRST_MAIL_SECONDS * scale)
+        run("mail", mails)
+        _sleep_until(began_at + OUTAGE_SECONDS * scale)
         (folder / "answering").touch()
         returned_at = time.monotonic()
-        recovery_seconds = max(wait_for("charged", load.orders).values()) - returned_at
+        recovery_seconds = max(wait_for("charged", orders).values()) - returned_at
+        mailed_at = wait_for("mailed", mails)
         periods = [(at, mailed_at[number]) for number, at in _read(folder, "enqueued")]
         starts = [at for _number, at in _read(folder, "started")]
     waits = [end - start for start, end in periods]
@@ -120,14 +118,19 @@ def measure(project: Project, peer: Peer, environment: Environment, load: Load) 
 
 
 @contextlib.contextmanager
-def _running(command: list[str], variables: dict[str, str]) -> Iterator[None]:
+def running(command: list[str], variables: dict[str, str], folder: Path) -> Iterator[None]:
+    """Run a worker, and kill it with all of its processes at the end."""
     with subprocess.Popen(
-        command, cwd=ROOT, env=variables, stdout=subprocess.DEVNULL, start_new_session=True
+        command, cwd=folder, env=variables, stdout=subprocess.DEVNULL, start_new_session=True
     ) as worker:
         try:
             yield
         finally:
             os.killpg(worker.pid, signal.SIGKILL)
+
+
+def _sleep_until(monotonic_time: float) -> None:
+    time.sleep(max(0.0, monotonic_time - time.monotonic()))
 
 
 def _read(folder: Path, event: str) -> list[tuple[int, float]]:

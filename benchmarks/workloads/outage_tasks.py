@@ -1,16 +1,18 @@
 """The tasks of the outage benchmark, for the project's queue. Django must be set up.
 
-Every queue retries after a delay that starts at a second or two, and doubles.
+Every queue has the same backoff, which is groupqueue's with a lower limit.
 """
 
 from __future__ import annotations
 
 import logging
 import os
+import random
 import socket
 import sys
 import time
 from pathlib import Path
+from typing import Any
 
 from django.core.management import execute_from_command_line
 
@@ -18,6 +20,8 @@ from benchmarks.workloads.project import get_project
 
 CONCURRENCY = "--concurrency=4"
 ANSWER_SECONDS = 0.1
+TIMEOUT_SECONDS = 1.0
+MAX_BACKOFF_SECONDS = 16
 FOLDER = Path(os.environ["OUTAGE_FOLDER"])
 
 logging.disable(logging.ERROR)
@@ -35,15 +39,16 @@ def charge(number: int) -> None:
         record("charged", number)
         return
     address = ("127.0.0.1", int(os.environ["OUTAGE_PORT"]))
-    try:
-        with socket.create_connection(address, float(os.environ["OUTAGE_TIMEOUT"])) as connection:
-            connection.recv(1)
-    finally:
-        record("failed", number)
+    with socket.create_connection(address, TIMEOUT_SECONDS) as connection:
+        connection.recv(1)
 
 
 def mail(number: int) -> None:
     record("mailed", number)
+
+
+def get_backoff_seconds(earlier_failures: int) -> float:
+    return min(2.0**earlier_failures, MAX_BACKOFF_SECONDS) * random.uniform(0.5, 1)  # noqa: S311
 
 
 if get_project().library == "celery":
@@ -51,8 +56,15 @@ if get_project().library == "celery":
 
     app = Celery("outage", broker=get_project().url)
     app.conf.update(task_acks_late=True, task_ignore_result=True)
-    retrying = app.task(autoretry_for=(TimeoutError,), retry_backoff=1, max_retries=None)
-    send_charge = retrying(charge).delay
+
+    @app.task(bind=True, max_retries=None)
+    def charge_task(self: Any, number: int) -> None:
+        try:
+            charge(number)
+        except TimeoutError as error:
+            raise self.retry(countdown=get_backoff_seconds(self.request.retries)) from error
+
+    send_charge = charge_task.delay
     send_mail = app.task(mail).delay
 
     def work() -> None:
@@ -60,10 +72,14 @@ if get_project().library == "celery":
         app.worker_main(["worker", "--pool=threads", CONCURRENCY, *quiet])
 
 elif get_project().library == "procrastinate":
-    from procrastinate import RetryStrategy
+    from procrastinate import BaseRetryStrategy, RetryDecision
     from procrastinate.contrib.django import app
 
-    charge_task = app.task(retry=RetryStrategy(exponential_wait=2))(charge)
+    class Backoff(BaseRetryStrategy):
+        def get_retry_decision(self, *, job: Any, **_: object) -> RetryDecision:
+            return RetryDecision(retry_in={"seconds": get_backoff_seconds(job.attempts)})
+
+    charge_task = app.task(retry=Backoff())(charge)
     send_mail = app.task(mail).defer
 
     def send_charge(number: int) -> None:
@@ -75,7 +91,7 @@ elif get_project().library == "procrastinate":
 else:
     from groupqueue.tasks import task
 
-    charge = task(group="order-{number}")(charge)
+    charge = task(group="order-{number}", backoff=(1, MAX_BACKOFF_SECONDS))(charge)
     mail = task(mail)
     send_charge = charge.enqueue
     send_mail = mail.enqueue

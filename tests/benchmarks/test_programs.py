@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import math
+import re
 import shutil
 import subprocess
 import sys
@@ -13,11 +15,12 @@ import pytest
 
 from benchmarks import fairness, performance
 from benchmarks.peers.catalogue import OURS
-from benchmarks.workloads import comparison
+from benchmarks.workloads import comparison, everyday
 from benchmarks.workloads.contenders import DURABLE, NO_MESSAGE, TASK
 from benchmarks.workloads.handler_log import Entry, count_overlaps
 from support.databases import find_program
 from tests.platforms import requires_linux
+from tests.promises.old_releases import old_code  # noqa: F401 - a fixture
 
 ROOT = Path(__file__).parents[2]
 
@@ -79,6 +82,29 @@ def test_scale_benchmark_reports_whether_its_targets_are_met(tmp_path: Path) -> 
     assert len(report["goals"]) > 10
     assert report["goals"]["keys_left_by_messages"] == {"limit": 0, "found": 0, "met": True}
     assert_page_has_markers(report, tmp_path)
+
+
+@pytest.mark.long
+@pytest.mark.extended
+@pytest.mark.parametrize("old_commit", ["HEAD"])
+@pytest.mark.usefixtures("old_code")
+def test_everyday_benchmark_compares_the_checkout_with_a_ref(tmp_path: Path) -> None:
+    options = ("HEAD", "--only=*exports", "--workers=*async, idle")
+    report = run_benchmark("workloads.everyday", tmp_path / "everyday.json", *options)
+
+    heading, _, row = report["tables"]["everyday"].splitlines()
+    assert "HEAD / checkout" in heading
+    assert re.search(r"retried exports \| \**[\d.]+ / [\d.]+", row)
+
+
+@pytest.mark.parametrize(
+    ("figures", "text"),
+    [([2, 9, 4], "2.0 / 9.0 / 4.0"), ([2, 9, 4.1], "**2.0 / 9.0 / 4.1**"), ([math.inf], ">90")],
+)
+def test_everyday_cell_is_bold_if_the_checkout_is_much_slower(
+    figures: list[float], text: str
+) -> None:
+    assert everyday.format_cell(figures) == text
 
 
 @pytest.mark.long
