@@ -122,13 +122,24 @@ def can_commit(connection: BaseDatabaseWrapper) -> bool:
 
 
 @contextlib.contextmanager
+def unlogged(connection: BaseDatabaseWrapper) -> Iterator[None]:
+    """Hide statements from `assertNumQueries()`, since production doesn't make them."""
+    queries_log = connection.queries_log
+    connection.queries_log = deque()
+    try:
+        yield
+    finally:
+        connection.queries_log = queries_log
+
+
+@contextlib.contextmanager
 def _savepoint(
     connection: BaseDatabaseWrapper, on_rollback: Callable[[str], None]
 ) -> Iterator[None]:
     block: Any = transaction.atomic(connection.alias)
     # In a TestCase, `atomic(durable=True)` and simulated commits must work as without this block.
     block._from_testcase = getattr(connection.atomic_blocks[-1], "_from_testcase", False)
-    with _unlogged(connection):
+    with unlogged(connection):
         block.__enter__()
     try:
         yield
@@ -136,7 +147,7 @@ def _savepoint(
         if is_broken := not can_commit(connection):
             connection.set_rollback(True)
         # If the savepoint is gone, Django marks the whole transaction as broken.
-        with _unlogged(connection), contextlib.suppress(Error):
+        with unlogged(connection), contextlib.suppress(Error):
             block.__exit__(None, None, None)
         if is_broken or not can_commit(connection):
             on_rollback(connection.alias)
@@ -200,7 +211,7 @@ def _release_manually(connection: BaseDatabaseWrapper, savepoint_id: Any) -> boo
 @contextlib.contextmanager
 def _manual_statements(connection: BaseDatabaseWrapper) -> Iterator[None]:
     """Allow savepoints with autocommit off. For SQLite, Django ignores them outside `atomic()`."""
-    with _unlogged(connection), transaction.atomic(connection.alias, savepoint=False):
+    with unlogged(connection), transaction.atomic(connection.alias, savepoint=False):
         yield
 
 
@@ -227,14 +238,3 @@ def _keep_open(connection: BaseDatabaseWrapper) -> Iterator[None]:
         yield
     finally:
         restore_automatic_close(connection)
-
-
-@contextlib.contextmanager
-def _unlogged(connection: BaseDatabaseWrapper) -> Iterator[None]:
-    """Hide statements from `assertNumQueries()`, since production doesn't make them."""
-    queries_log = connection.queries_log
-    connection.queries_log = deque()
-    try:
-        yield
-    finally:
-        connection.queries_log = queries_log

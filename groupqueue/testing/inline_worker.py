@@ -20,6 +20,7 @@ from groupqueue.common.sync_calls import call_sync
 from groupqueue.conf import get_config
 from groupqueue.core import calls
 from groupqueue.core.calls.worker import FetchResult
+from groupqueue.core.display_names import describe_subject
 from groupqueue.core.messages import TIERS
 from groupqueue.core.settlements import Note, Settled, Settlement, read_note
 from groupqueue.database import savepoints
@@ -257,14 +258,14 @@ class _InlineWorker:
             # As in a worker, context variables set by the handler don't leak.
             table.finish(call, fresh_context().run(_handle, call))
         finished = [owned for source in self._sources for owned in source.finished]
-        failures = [failure for owned in finished if (failure := self._settle(owned))]
+        failures = [(owned, failure) for owned in finished if (failure := self._settle(owned))]
         is_lost = not all(map(savepoints.can_commit, transactions))
-        for failure in failures:
+        for owned, failure in failures:
             is_control = isinstance(failure.error, Retry | Reject | Snooze)
             is_requested = self._raise_errors and not is_control and failure.outcome != "decline"
             if is_requested or is_lost or signals.has_raised(failure.error):
                 failure.error.add_note(
-                    f"run_until_empty() was handling topic {failure.topic!r} in group"
+                    f"run_until_empty() was handling {_describe_subject(owned, failure)} in group"
                     f" {failure.group!r} (attempt {failure.attempt}, outcome: {failure.outcome})"
                 )
                 raise failure.error
@@ -391,6 +392,11 @@ def _build_failure(
         outcome="lost" if settled.word != "ok" or outcome == "ack" else outcome,
         parked_seconds=int(settlement.value) / 1000 if is_parked else None,
     )
+
+
+def _describe_subject(owned: OwnedLease, failure: Failure) -> str:
+    payloads = {delivery.id: delivery.payload for delivery in owned.deliveries}
+    return describe_subject(failure.topic, payloads.get(failure.message_id))
 
 
 def _handle(call: HandlerCall) -> CallResult:

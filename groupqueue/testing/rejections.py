@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from django.db import connections
+
 from groupqueue.conf import get_config
+from groupqueue.database.savepoints import unlogged
 from groupqueue.exceptions import DedupConflict
 from groupqueue.testing import simulated_commits
 from groupqueue.transport.connections import get_transport
@@ -33,11 +36,17 @@ def take_rejections(queue: str) -> list[Rejection]:
 def _find_rejected_rows(queue: str) -> Iterator[Rejection]:
     for using in simulated_commits.get_committed_outboxes(queue):
         from groupqueue.outbox import queries  # noqa: PLC0415 - optional app
+        from groupqueue.outbox.senders.base import rejected_ids  # noqa: PLC0415 - likewise
 
-        rows = queries.get_queue_rows(using, queue).exclude(refused="")
-        for data, reason in rows.values_list("envelope", "refused"):
+        message_ids = rejected_ids.pop((queue, using), None)
+        if not message_ids:
+            continue
+        # The rows may have been retried or deleted since, or rolled back with an earlier test.
+        with unlogged(connections[using]):
+            rows = queries.find(using, message_ids, "envelope, refused")
+        for data, reason in rows:
             _, separator, rest = reason.rpartition(" was already used by message ")
-            if not separator:  # The row was rejected because it is corrupt.
+            if not separator:  # The row is pending again, or is corrupt.
                 continue
             envelope = queries.deserialize(bytes(data))
             key = envelope.options.dedup_key if envelope.options else ""

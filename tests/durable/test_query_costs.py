@@ -128,8 +128,6 @@ def test_cost_is_independent_of_the_backlog_and_the_statistics(
 ) -> None:
     # A slow machine would otherwise leave thousands of rows for the polls that are measured.
     monkeypatch.setattr("groupqueue.outbox.commit_times.MAX_SECONDS_AFTER_COMMIT", 300)
-    # Unlike a worker, run_until_empty() reads the rejected rows, to report them.
-    monkeypatch.setattr("groupqueue.testing.inline_worker.take_rejections", lambda _queue: [])
     gather_statistics(rows_seen)
     queue, table = get_queue(), new_relay()
     record("once", once=True)
