@@ -49,11 +49,14 @@ def request_record(queue: str, envelope: Envelope) -> Envelope:
 
 
 def request_link(queue: str, envelope: Envelope) -> Envelope:
-    """Set `needs_link` if a message whose id has been returned is a task with a dedup key."""
+    """Request a link if a message whose id has been returned is a task with a dedup key."""
     if not (envelope.options and envelope.options.dedup_key):
         return envelope
     task_options = _read_task_options(queue, envelope)
-    return envelope._replace(needs_link=bool(task_options and task_options.result_retention))
+    if task_options is None or not task_options.result_retention:
+        return envelope
+    retention_ms = task_options.get_retention_ms(is_finished=True)
+    return envelope._replace(needs_link=True, retention_ms=retention_ms)
 
 
 def add_former_digest(codec: Codec, envelope: Envelope) -> Envelope:

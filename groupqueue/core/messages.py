@@ -190,6 +190,8 @@ class Envelope(NamedTuple):
     """Whether a duplicate's id must lead to the original's result. Not kept in the outbox."""
     former_digest: str = ""
     """The digest that earlier releases give this content, if it differs. Not kept in the outbox."""
+    retention_ms: int = 0
+    """How long to keep a task that is dropped for another task's key. Not kept in the outbox."""
 
 
 class Leased(bytes):

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from groupqueue.conf import QueueConfig, get_backend_options, is_aware
+from groupqueue.conf import QueueConfig, get_backend_options, get_result_ms, is_aware
 from groupqueue.conf.task_records import add_former_digest
 from groupqueue.core.display_names import TASK_TOPICS, describe_subject, get_name
 from groupqueue.core.generated_groups import is_generated, reject_generated
@@ -132,6 +132,7 @@ def _encode(
     )
     if message.dedup_key is None:
         return envelope
+    envelope = envelope._replace(retention_ms=get_result_ms(topic, message.payload) or 0)
     return add_former_digest(config.codec, envelope)
 
 

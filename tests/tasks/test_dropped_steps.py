@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from typing import Any
 from unittest import mock
@@ -9,8 +10,9 @@ from unittest import mock
 import pytest
 import redis
 from asgiref.sync import async_to_sync
-from django.db import transaction
+from django.db import connection, transaction
 from django.test import Client
+from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 
 from groupqueue import Snooze, apublish, get_queue, publish
@@ -21,6 +23,7 @@ from groupqueue.tasks.compat import TaskResultDoesNotExist
 from groupqueue.testing import run_until_empty
 from tests.configuration import configure_queues
 from tests.management.conftest import run_cli
+from tests.outbox.row_helpers import unsent
 from tests.tasks.conftest import Define
 from tests.tasks.settings_block import _block  # noqa: F401 - a fixture
 from tests.tasks.step_helpers import define_steps, expire_head, read_warnings, run_queues
@@ -81,6 +84,67 @@ def test_displaced_call_is_not_the_other_task(define: Define, settings: Any) -> 
     assert run_until_empty().processed == 1
     assert f"another task, {original.id}" in run_cli("message", result.id).stdout
     assert not get_queue().check_integrity().faults
+
+
+@pytest.mark.parametrize("sender", ["publisher", "commit", "relay", "without an outbox"])
+@pytest.mark.parametrize("seconds", [600, 7 * 86_400])
+def test_displaced_call_keeps_its_arguments_for_its_own_retention(
+    define: Define, settings: Any, default_client: redis.Redis, sender: str, seconds: int
+) -> None:
+    configure_queues(settings, **BY_KEY)
+    if sender == "without an outbox":
+        configure_queues(settings, OUTBOX=False, DURABLE=False)
+    jobs = define_steps(define, KEY | {"result_retention": seconds}, KEY)
+    jobs.ship.enqueue()
+    with unsent() if sender == "relay" else contextlib.nullcontext():
+        enqueue = jobs.charge.enqueue
+        result = (transaction.atomic(enqueue) if sender == "commit" else enqueue)()
+    run_until_empty()
+    key = f"{get_queue().prefix}:task:{result.id}"
+
+    assert seconds / 2 < default_client.ttl(key) <= seconds
+    jobs.charge.enqueue()  # A new link makes Redis check the earlier ones.
+    assert seconds / 2 < default_client.ttl(key) <= seconds
+    assert jobs.charge.get_result(result.id).status == "FAILED"
+
+
+@pytest.mark.parametrize(("ttl", "expected"), [(600, 600), (30 * 86_400, 86_400)])
+def test_listed_displaced_call_is_only_shortened(
+    define: Define, settings: Any, default_client: redis.Redis, ttl: int, expected: int
+) -> None:
+    """Resharding lists such a call, and so did 0.7.0, which gave it 30 days."""
+    configure_queues(settings, **BY_KEY)
+    jobs = define_steps(define, KEY, KEY)
+    jobs.ship.enqueue()
+    result = jobs.charge.enqueue()
+    key = f"{get_queue().prefix}:task:{result.id}"
+    default_client.expire(key, ttl)
+    default_client.rpush(f"{get_queue().prefix}:links", result.id)
+    run_until_empty()
+
+    jobs.charge.enqueue()
+
+    assert expected / 2 < default_client.ttl(key) <= expected
+
+
+def test_looking_for_rejected_calls_is_not_a_counted_query(
+    define: Define, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    jobs = define_steps(define, KEY, KEY)
+
+    def run(event_id: str) -> tuple[int, int]:
+        jobs.charge.enqueue(1, event_id)
+        jobs.ship.enqueue(1, event_id)
+        with CaptureQueriesContext(connection) as captured:
+            failed = run_until_empty().failed
+        return failed, len(captured)
+
+    run("warm-up")
+    failed, query_count = run("first")
+    monkeypatch.setattr("groupqueue.testing.inline_worker.take_rejections", lambda _queue: [])
+
+    assert failed == 1
+    assert run("second") == (0, query_count)
 
 
 def test_displaced_call_without_a_result_stores_nothing(

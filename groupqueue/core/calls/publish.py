@@ -304,6 +304,8 @@ def _append_messages(
             metadata += " l"
         if envelope.former_digest:
             metadata += f" ={envelope.former_digest}"
+        if envelope.retention_ms:
+            metadata += f" k{envelope.retention_ms}"
         arguments += (envelope.group, metadata, envelope.body)
         arguments += (
             options.dedup_key,

@@ -19,6 +19,7 @@
 --   result_ms     optional, after an "r": how long to keep a new task record
 --   needs_link    optional "l": link the id to the original's if this is a duplicate; see link_duplicates
 --   former_digest optional, after an "=": a second digest that matches an original, but isn't stored
+--   retention_ms  optional, after a "k": how long to keep the call if it is displaced
 -- A message also gets these fields:
 --   number        its index in the call, from 0
 --   element       the value to store
@@ -33,9 +34,9 @@ local ARGUMENTS_PER_MESSAGE = 7
 local function parse_message(shard, number, layout)
   local offset = FIRST_MESSAGE_OFFSET + number * ARGUMENTS_PER_MESSAGE
   local group, options, body, dedup_key, dedup_ms, digest, width = unpack(ARGV, offset, offset + 6)
-  -- For example, "<id> 2 60000 +5000 0", or with all optional values, "<id> 2 60000 +5000 0 <time> r900 l =<digest>".
-  local id, tier, expires_ms, due, hold, committed, result_ms, needs_link, former_digest =
-    string.match(options, "^(%S*) (%S*) (%S*) (%S*) (%S*) ?(%d*) ?r?(%d*) ?(l?) ?=?(%x*)$")
+  -- For example, "<id> 2 60000 +5000 0", followed by up to " <time> r900 l =<digest> k900".
+  local id, tier, expires_ms, due, hold, committed, result_ms, needs_link, former_digest, retention_ms =
+    string.match(options, "^(%S*) (%S*) (%S*) (%S*) (%S*) ?(%d*) ?r?(%d*) ?(l?) ?=?(%x*) ?k?(%d*)$")
 
   -- All durations are measured from the commit, which can't be in the future.
   local committed_ms = shard.now_ms
@@ -70,6 +71,7 @@ local function parse_message(shard, number, layout)
   if dedup_key ~= "" then
     message.window_end = committed_ms + tonumber(dedup_ms)
     message.needs_link = needs_link == "l"
+    if retention_ms ~= "" then message.retention_ms = tonumber(retention_ms) end
     -- A leading "*" means that the message is deduplicated by its key alone.
     message.compares_digest = string.sub(digest, 1, 1) ~= "*"
     message.digest = string.match(digest, "^%*?(.*)$")
@@ -227,6 +229,7 @@ local function link_duplicates(shard, messages, duplicates)
       if needs_own_result then
         link.fields = { "own_group", message.group, "body", message.body,
           "key", message.unscoped_key or message.dedup_key }
+        link.ttl_ms = message.retention_ms
       end
       table.insert(links, link)
     end

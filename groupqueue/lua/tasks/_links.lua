@@ -96,7 +96,12 @@ local function expire_link_if_finished(shard, id)
     return false
   end
   -- A target without a record may still be in the outbox, so keep its link for MIN_TASK_TTL_MS.
-  redis.call("PEXPIRE", key, format_int(target.ttl_ms or MIN_TASK_TTL_MS))
+  local ttl_ms = format_int(target.ttl_ms or MIN_TASK_TTL_MS)
+  if redis.call("HEXISTS", key, "body") == 1 then
+    redis.call("PEXPIRE", key, ttl_ms, "LT") -- A displaced call's arguments mustn't outlast its own retention.
+  else
+    redis.call("PEXPIRE", key, ttl_ms)
+  end
   return false
 end
 
@@ -122,6 +127,7 @@ end
 --   group   the target's group, with which the link migrates
 --   kind    "duplicate" or "superseded"
 --   fields  optional {name, value, …}, from which `result` describes a displaced call; see link_duplicates
+--   ttl_ms  optional: how long to keep a displaced call, which has already finished
 -- Invariants: a key of the wrong type raises no error, because the caller has already written.
 --@include format_int
 --@include try_read
@@ -139,17 +145,20 @@ local function link_tasks(shard, links)
   local routing = { prefix = prefix }
   load_move(routing, try_read("GET", prefix .. ":layout"))
   local ids = {}
-  for index, link in ipairs(links) do
+  for _, link in ipairs(links) do
     local key = prefix .. ":task:" .. link.id
     -- The record of a delayed task is kept for longer.
-    local ttl_ms = math.max(PENDING_TASK_TTL_MS, redis.call("PTTL", prefix .. ":result:" .. link.target))
+    local ttl_ms = link.ttl_ms
+      or math.max(PENDING_TASK_TTL_MS, redis.call("PTTL", prefix .. ":result:" .. link.target))
     redis.call("DEL", key, prefix .. ":result:" .. link.id)
     redis.call("HSET", key, "group", link.group, "link", link.target, "kind", link.kind, unpack(link.fields or {}))
     redis.call("PEXPIRE", key, format_int(ttl_ms))
     if routing.move then mark_for_migration(routing, link.group, "key task:" .. link.id) end
-    ids[index] = link.id
+    if not link.ttl_ms then table.insert(ids, link.id) end
   end
-  redis.pcall("RPUSH", prefix .. ":links", unpack(ids))
-  redis.call("PEXPIRE", prefix .. ":links", format_int(PENDING_TASK_TTL_MS))
+  if #ids > 0 then
+    redis.pcall("RPUSH", prefix .. ":links", unpack(ids))
+    redis.call("PEXPIRE", prefix .. ":links", format_int(PENDING_TASK_TTL_MS))
+  end
   shard.link_targets = nil -- The cache of read_link_target may have tasks that have just become links.
 end
