@@ -51,12 +51,14 @@ class Delivery(Generic[P_co]):
 
     __slots__ = (
         "_content",
+        "_first_enqueued_id",
         "_is_acknowledged",
         "_is_lost",
         "_lease",
         "_leased",
         "_log_context",
         "_message",
+        "_next_step",
         "_own_lease",
         "_queue",
         "_survivor_id",
@@ -93,6 +95,10 @@ class Delivery(Generic[P_co]):
         """The call's context variables, for the records that other threads log about it."""
         self._survivor_id = ""
         """If `once` skips the message because it was superseded, the message that replaced it."""
+        self._first_enqueued_id = ""
+        """The first message that a task has enqueued in its own group."""
+        self._next_step = ""
+        """The name of the first such message that continues the task's work."""
 
     @property
     def message(self) -> Message:

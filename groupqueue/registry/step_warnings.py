@@ -33,6 +33,10 @@ _SHARED_NAME_EFFECTS = {
     "group": "Unrelated calls can share that group, so a failure blocks the others",
     "dedup_key": "Unrelated calls can share that key, so only the first of them runs",
 }
+_SHARED_NAME_REMEDIES = {
+    "group": "name the group after another value that its steps share",
+    "dedup_key": "make the whole key None in that case",
+}
 
 
 class _PassableStep(NamedTuple):
@@ -83,17 +87,14 @@ def warn_about_order(
     joins_at = _parse_due(options.due) if options and options.due and not options.hold else 0
     running = current_delivery.get()
     if running and running.group == group and running.queue == queue:
+        # The worker checks for waiting steps when the task returns; see worker/tasks/next_steps.py.
+        running._first_enqueued_id = running._first_enqueued_id or envelope.id
         # Neither a reminder nor a coalescing task's next run is the rest of the running step.
-        is_new_work = joins_at or (coalesces and running.name == name)
-        if not is_new_work:
-            log_once(
-                "%s was enqueued by %s in the same group. It joins the back, so any steps that are"
-                " already waiting run first, and without once=True each attempt enqueues it again."
-                " Enqueue all the steps together, or run a task in place with call()",
-                name,
-                running.name,
-                extra={"action": "task_joins_own_group"},
-            )
+        is_new_work = coalesces if running.name == name else bool(joins_at)
+        # The step that waits may be this one, from an earlier attempt.
+        may_be_duplicate = options and options.dedup_key and running.deliveries > 1
+        if not (running._next_step or is_new_work or may_be_duplicate):
+            running._next_step = name
 
     earlier = _passable_steps.get().get(group)
     if earlier and earlier.name != name:
@@ -112,13 +113,14 @@ def has_formatted_none(text: str, values: object) -> bool:
 
 
 def log_none(name: str, option: str) -> None:
-    """Warn that a missing value has become the word None in a step's group or dedup key."""
+    """Warn that a step's group or dedup key was built from a missing value."""
     log_once(
-        "%s was enqueued with None in its %s. %s. Save the object first. If the value can be"
-        " missing, make the whole option None, which a task does with a function",
+        "%s was enqueued with None or an empty value in its %s. %s. Save the object first. If the"
+        " value can be missing, %s, which a task does with a function",
         name,
         option,
         _SHARED_NAME_EFFECTS[option],
+        _SHARED_NAME_REMEDIES[option],
         extra={"action": "task_name_has_none"},
     )
 
@@ -150,7 +152,8 @@ def log_once(message: str, name: str, *details: str, extra: dict[str, str]) -> N
     causes = _logged.setdefault(message, set())
     if cause not in causes and len(causes) < MAX_CAUSES:
         causes.add(cause)
-        log.warning(message, name, *details, extra=extra | {"topic": name})
+        template = f"{message} [{extra['action']}]"
+        log.warning(template, name, *details, extra=extra | {"topic": name})
 
 
 def _read_name(queue: str, envelope: Envelope) -> str:
@@ -204,8 +207,8 @@ def _warn_if_passed(earlier: _PassableStep, name: str, joins_at: float) -> None:
     if earlier.joins_at > (joins_at or time.time()):
         log_once(
             "%s is delayed, so %s, which was enqueued after it in the same group, runs first. To"
-            " make the group wait, raise Snooze instead of using run_after, or publish with"
-            " hold=True. If that order is right, enqueue the delayed step last",
+            " make the group wait, raise Snooze until it is due instead of using run_after, or"
+            " publish with hold=True. If that order is right, enqueue the delayed step last",
             earlier.name,
             name,
             extra={"action": "task_may_be_passed"},

@@ -24,7 +24,7 @@ from groupqueue.tasks.name_rules import (
     apply_rule,
     get_template_values,
 )
-from groupqueue.tasks.name_templates import find_none_field, get_shape
+from groupqueue.tasks.name_templates import find_none_field, get_empty_name, get_shape
 from groupqueue.tasks.options import get_declared_options, get_options
 
 log = logging.getLogger("groupqueue")
@@ -87,13 +87,17 @@ def warn_about_literals(task: Task[..., Any], options: Mapping[str, Any]) -> Non
 def warn_about_none(
     task: Task[..., Any], option: str, name: str, rule: Rule, arguments: Arguments
 ) -> None:
-    """Warn if a missing value has become the word None in a call's group or dedup key."""
-    if isinstance(rule, str):
+    """Warn if a call's group or dedup key was built from None, or only from empty strings."""
+    if isinstance(rule, str) and name == get_empty_name(rule):
+        is_missing = True
+    elif "None" not in name:
+        is_missing = False
+    elif isinstance(rule, str):
         values = get_template_values(task, *arguments.restore())
-        has_none = find_none_field(rule, values) is not None
+        is_missing = find_none_field(rule, values) is not None
     else:  # The project has built the name. The word may also come from a string argument.
-        has_none = has_formatted_none(name, [arguments.args, arguments.kwargs])
-    if has_none:
+        is_missing = has_formatted_none(name, [arguments.args, arguments.kwargs])
+    if is_missing:
         log_none(task.module_path, option)
 
 

@@ -145,6 +145,11 @@ def test_silencing_a_check_silences_its_logged_warning(
         (ORDER, "None", 0),
         (get_order, "None", 0),
         ("None-{number}", 1, 0),
+        (ORDER, "", 1),
+        ("order-{number[id]}", {"id": ""}, 1),
+        ("order-{number[id]}-{number[part]}", {"id": 1, "part": ""}, 0),
+        (ORDER, 0, 0),
+        ("orders", "", 0),
     ],
 )
 def test_none_in_a_name(
@@ -155,14 +160,14 @@ def test_none_in_a_name(
     enqueue_many(jobs.charge, [(number, None)] * 3)
 
     assert read_warnings(caplog) == ["task_name_has_none"] * count
+    assert caplog.text.count(" [task_name_has_none]\n") == count
 
 
 @pytest.mark.parametrize("option", ["group", "dedup_key"])
 def test_function_that_returns_none_keeps_calls_apart(
     define: Define, caplog: Log, option: str
 ) -> None:
-    rule = run_example("concepts/groups.md")["get_group"]
-    jobs = define_steps(define, {"group": None, option: rule}, error=ValueError())
+    jobs = define_steps(define, {"group": None, option: lambda number: None}, error=ValueError())
     enqueue_many(jobs.charge, [(None,)] * 3)
 
     assert len({item.group for item in run_queues() if item.outcome == "retry"}) == 3

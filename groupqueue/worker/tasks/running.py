@@ -50,6 +50,7 @@ from groupqueue.worker.execution.failures import message_declined, task_cancelle
 from groupqueue.worker.execution.sync_to_async_threads import detach_stray_loop
 from groupqueue.worker.tasks.attempt_status import Attempt, recover_result
 from groupqueue.worker.tasks.call_errors import translate_error
+from groupqueue.worker.tasks.next_steps import warn_if_steps_wait
 
 MAX_CHECKED_CALLS = 100
 """How many calls of each task to check for a changed group. The oldest usually come first."""
@@ -173,6 +174,8 @@ def _run(
         raise
     if not has_run:
         attempt.skip()
+    if delivery._next_step:
+        warn_if_steps_wait(delivery)
     attempt.succeed(sender)
 
 
@@ -226,6 +229,9 @@ async def _arun(
         raise
     if not has_run:
         await _call_sync(attempt.skip, uses_redis=attempt.stores_result, has_receivers=False)
+    if delivery._next_step:
+        warn = partial(warn_if_steps_wait, delivery)
+        await _call_sync(warn, uses_redis=True, has_receivers=False)
     await _call_sync(
         partial(attempt.succeed, sender),
         uses_redis=attempt.must_record_success(),
