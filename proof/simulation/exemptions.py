@@ -155,7 +155,7 @@ def _is_sent_after_removal(history: History, violation: Violation) -> bool:
 @_exemption(
     "cancelled while running during a loss",
     cite_rare_case(8),
-    "It was running, so it counts as waiting and `cancel()` returns `True`.",
+    "Redis forgets that the task is running, so `cancel()` returns `True` without stopping it.",
 )
 def _was_running_during_loss(history: History, violation: Violation) -> bool:
     """The loss falls after the claim, and before both the run's end and the cancellation's."""
@@ -170,7 +170,7 @@ def _was_running_during_loss(history: History, violation: Violation) -> bool:
 @_exemption(
     "cancelled repeat",
     cite_rare_case(8),
-    "it had run, and the loss would repeat it or happens during `cancel()`",
+    "Redis forgets that it has run (case 1), before or during `cancel()`",
 )
 def _is_repeat_cancelled(history: History, violation: Violation) -> bool:
     """The loss falls between the run and the cancellation's end, and could have repeated it."""
@@ -220,7 +220,7 @@ def _was_purged_while_running(history: History, violation: Violation) -> bool:
 @_exemption(
     "lease lost after a request to stop",
     cite_rare_case(8),
-    "it was only asked to stop: that request is lost, and the task isn't restored",
+    "Redis forgets a running task that `cancel()` has asked to stop, and starts the next step",
 )
 def _has_lost_its_lease(history: History, violation: Violation) -> bool:
     """A cancellation and a loss fall between the two claims, so the next message is delivered."""

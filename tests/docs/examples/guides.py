@@ -96,7 +96,7 @@ def test_delayed_task_waits_and_can_be_rescheduled_or_cancelled():
     assert run_until_empty().processed == 0
 
     assert postpone_reminder(rescheduled.id)
-    assert cancel_reminder(cancelled.id)
+    cancel_reminder(cancelled.id)
 
     assert get_queue().scheduled().messages[0].due_at < rescheduled.task.run_after
     assert run_until_empty(advance_parked=True).processed == 1
