@@ -43,7 +43,8 @@ def warn_if_steps_wait(delivery: Delivery) -> None:
         log_once(
             "%s enqueued itself, so the steps that are waiting in its group run before the new"
             " call. If they must wait, finish the work in one call. To try again later, raise"
-            " Snooze, which keeps the arguments and rolls back once=True",
+            " Snooze, which repeats the call with the same arguments. With once=True, it also"
+            " rolls back the call's writes",
             delivery.name,
             extra={"action": "task_joins_own_group"},
         )
