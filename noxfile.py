@@ -3,7 +3,7 @@
 `make matrix` runs the `suite`, `servers` and `drivers` sessions. `make matrix-corners` runs the
 `corners` session, as CI does. `make prereleases` and `make clients` run the sessions of those
 names. Arguments after `--` replace the test selection; pass "smoke" for the selection that
-`corners` uses.
+`corners` uses on the oldest versions.
 
 GROUPQUEUE_TEST_SERVERS selects the Redis servers (see support/servers.py). Tests start their own
 database servers (see tests/worker/databases.py).
@@ -78,7 +78,6 @@ SMOKE = (
     "tests/core/test_identifiers_and_keys.py",
     "tests/core/test_payload_types.py",
     "tests/core/test_periodic_schedules.py",
-    "tests/core/test_text_formatting.py",
     "tests/core/test_transient_errors.py",
     "tests/docs/test_production.py::test_manual_can_be_followed_in_one_project",
     "tests/integrations",
@@ -98,7 +97,6 @@ SMOKE = (
     "tests/tasks/test_stored_errors.py",
     "tests/tasks/test_tasks.py",
     "tests/tasks/test_test_helpers.py",
-    "tests/tasks/test_unusual_exceptions.py",
     # Servers differ in how they count memory.
     "tests/tasks/test_eviction.py",
     "tests/test_checks.py",
@@ -120,6 +118,25 @@ SMOKE = (
     "tests/worker/execution/test_context_variables.py::test_messages_in_one_lease_have_separate_contexts",
     "tests/worker/execution/test_database_connections.py::test_dead_connection_is_replaced",
     "tests/worker/execution/test_database_connections.py::test_conn_max_age_is_respected",
+    "tests/worker/test_developing.py::test_each_prompt_shows_its_own_variables",
+    "tests/worker/test_developing.py::test_prompt_works_with_libedit",
+    "tests/worker/test_ordering.py",
+)
+# CI also runs `make test` on the newest Python and Django. This adds the tests that depend on the
+# server, the driver's parser or an extra, and a few slow ones that depend on Python or Django.
+NEWEST_SMOKE = (
+    "tests/admin/test_actions.py",
+    "tests/admin/test_dashboard.py",
+    "tests/core/test_codec.py",
+    "tests/core/test_codec_types.py",
+    "tests/docs/test_production.py::test_manual_can_be_followed_in_one_project",
+    "tests/integrations/test_sentry.py",
+    "tests/tasks/test_eviction.py",
+    "tests/transport/scripts/test_claim.py",
+    "tests/transport/scripts/test_publish.py",
+    "tests/transport/scripts/test_settlements.py",
+    "tests/transport/test_error_translation.py",
+    "tests/transport/test_lost_replies.py",
     "tests/worker/test_developing.py::test_each_prompt_shows_its_own_variables",
     "tests/worker/test_developing.py::test_prompt_works_with_libedit",
     "tests/worker/test_ordering.py",
@@ -223,7 +240,8 @@ def corners(session: nox.Session, django: str, age: str) -> None:
     if server == "valkey":
         session.warn("Redis 8 requires micromamba; testing with Valkey instead.")
     # No other run in CI goes without the `speed` extra, or has Sentry 2's span streaming.
-    run(session, *SMOKE, django=django, server=server, parser="python", pins=["sentry-sdk<3"])
+    pins = ["sentry-sdk<3"]
+    run(session, *NEWEST_SMOKE, django=django, server=server, parser="python", pins=pins)
 
 
 @nox.session(python=NEWEST[0])
@@ -272,7 +290,7 @@ def run(
     selection = SMOKE if session.posargs == ["smoke"] else session.posargs or tests
     requirements = [
         f"django~={django}.0" if django else "django",
-        *get_test_requirements(NOT_FOR_SMOKE if selection == SMOKE else set()),
+        *get_test_requirements(NOT_FOR_SMOKE if selection in (SMOKE, NEWEST_SMOKE) else set()),
         *pins,
     ]
     extras = "django-redis,embedded,testing" + (",speed" if parser == "hiredis" else "")

@@ -47,6 +47,24 @@ jobs:
         with:
           name: test-all
 
+  slow-newest:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    container:
+      image: python:3.15-bookworm
+      options: --init --shm-size=1g
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      - run: .ci/run slow
+      - if: failure() || cancelled() # A timeout cancels the job.
+        uses: ./.github/actions/evidence
+        with:
+          name: slow-newest
+
   searches:
     name: ${{ matrix.name }}
     strategy:
