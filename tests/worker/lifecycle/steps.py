@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import contextvars
 import ctypes
+import inspect
 import os
 import re
 import signal
@@ -45,7 +46,7 @@ def run(group: str, steps: Iterable[str]) -> None:
 async def arun(group: str, steps: Iterable[str]) -> None:
     for step in steps:
         function = globals()[step]
-        await (function if asyncio.iscoroutinefunction(function) else sync_to_async(function))(
+        await (function if inspect.iscoroutinefunction(function) else sync_to_async(function))(
             group
         )
 
