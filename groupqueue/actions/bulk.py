@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import time
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -256,7 +257,7 @@ def _process_dead_letters(
     count = operation.run(flow)
     if count is None:
         return operation.record_interruption()
-    warnings = (describe_left(left),) if left else ()
+    warnings = (describe_left(left, time.time() * 1000),) if left else ()
     counts = {"letters": count, "left": len(left)} if left else {"letters": count}
     if left and not count:
         return ActionResult("changed", _("Nothing was redriven."), counts, warnings)

@@ -13,11 +13,12 @@ from django.utils.translation import gettext as _
 from groupqueue import conf
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
 from groupqueue.core.identifiers import new_id
-from groupqueue.core.inspection.dead_letter_errors import find_followers
+from groupqueue.core.inspection.dead_letter_reader import make_ref
 from groupqueue.core.inspection.dead_letters import DeadLetter, DeadLetterFilter
 from groupqueue.core.inspection.inactive_message_finder import Query, look_up
 from groupqueue.core.inspection.message_status import read_statuses
 from groupqueue.core.inspection.stored_messages import StoredMessage
+from groupqueue.core.operations.dead_steps import DeadSteps
 from groupqueue.exceptions import GroupQueueError, InvalidArgument
 from groupqueue.handlers import get_handler
 from groupqueue.queues import Queue
@@ -83,9 +84,13 @@ def _replace(queue: Queue, letter: DeadLetter, enqueue: Callable[[], str]) -> st
     group = letter.group
     query = Query(group, limit=MAX_FOLLOWERS, sources=["dead"])
     matches = queue.run(look_up(queue.shards, conf.get_config(queue.name).codec, None, query))
-    followers = find_followers([letter], matches.dead_letters)
-    entries = [follower.entry for follower in followers if not has_expired(follower.message)]
-    has_gaps = matches.incomplete or 0 < len(entries) < len(followers)
+    letters = {other.entry: other for other in matches.dead_letters if other.entry != letter.entry}
+    refs = list(map(make_ref, letters.values()))
+    steps = DeadSteps([make_ref(letter), *refs], [letter.entry], is_complete=not matches.incomplete)
+    followers = [ref.entry for ref in steps.find_waiting()]
+    entries = [entry for entry in followers if not has_expired(letters[entry].message)]
+    passes_other_step = DeadSteps(refs, entries, is_complete=steps.is_complete).find_held(now_ms=0)
+    has_gaps = matches.incomplete or passes_other_step or 0 < len(entries) < len(followers)
     if has_gaps:
         return enqueue()
     # The new call mustn't fail before its followers have arrived.

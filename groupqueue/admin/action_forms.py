@@ -27,8 +27,11 @@ from groupqueue.admin.filter_params import parse_cutoff, parse_dead_letter_filte
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.operations.bulk_jobs import JobKind
+from groupqueue.core.operations.dead_steps import DeadSteps, describe_orphans
+from groupqueue.core.operations.redrive_guard import is_explicit
 from groupqueue.exceptions import InvalidArgument
 from groupqueue.queues import Queue
+from groupqueue.reports import later_steps
 from groupqueue.reports.effects import (
     Confirmation,
     Effect,
@@ -40,6 +43,8 @@ from groupqueue.reports.message_details import MessageDetails, find_message
 
 MAX_INTEGER_DIGITS = 18
 MAX_LOOKUP_CALLS = 30
+MAX_CHECKED = 20_000
+"""How many dead letters a request reads before it redrives or deletes some."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,6 +152,23 @@ class AdminAction(NamedTuple):
     """Reads what the action would do now, to compare it with the form's `shown` field."""
 
 
+def warn_about_drop(steps: DeadSteps) -> str:
+    """Say how many later steps a deletion frees, and how to delete them too."""
+    freed = steps.find_waiting()
+    if not freed:
+        return ""
+    if len({ref.group for ref in freed}) == 1 and steps.is_complete:
+        advice = _("To delete the later steps too, filter Dead letters by that group.")
+    elif len(freed) == steps.other_set_aside and steps.is_complete:
+        advice = _("To delete the later steps too, filter Dead letters by the reason “group”.")
+    else:
+        advice = _(
+            "To delete the later steps too, filter Dead letters by each of their groups. If there"
+            " are many, use the command “group_queues drop” instead, which lists them."
+        )
+    return f"{later_steps.warn_about_freed(freed, is_exact=steps.is_complete)} {advice}"
+
+
 def _outdated_form() -> InvalidArgument:
     return InvalidArgument(
         _("The form doesn't specify which items to act on. Reload the page and try again.")
@@ -197,9 +219,30 @@ def _job_action(kind: JobKind) -> AdminAction:
             if len(context.queue.dead_letters(selection, limit=listed).letters) < listed:
                 text = _("Nothing was redriven, because some of these dead letters are gone.")
                 return ActionResult("changed", text)
-        return bulk.submit_job(context, kind, selection, per_second=per_second, count=count)
+        warning = ""
+        if isinstance(selection, DeadLetterFilter):
+            warning = _warn_about_job(context.queue, kind, selection)
+        if warning and form.shown and not form.shown.has_undone:
+            text = _(
+                "Nothing was changed, because later steps could then run without an earlier one."
+                " To see the details and continue anyway, try again."
+            )
+            return ActionResult("changed", text, {"is_unconfirmed": True})
+        result = bulk.submit_job(context, kind, selection, per_second=per_second, count=count)
+        return result.with_warning(warning) if warning else result
 
     return AdminAction(submit, "act_in_bulk", links_message=False)
+
+
+def _warn_about_job(queue: Queue, kind: JobKind, selection: DeadLetterFilter) -> str:
+    """Return the warning for a redrive or deletion, which its page may have missed."""
+    steps = later_steps.read_steps(
+        queue, selection, max_scanned=MAX_CHECKED, only_passing=kind == "redrive"
+    )
+    if kind == "drop":
+        return warn_about_drop(steps)
+    orphans = later_steps.find_orphans(queue, steps, is_explicit=is_explicit(selection))
+    return describe_orphans(orphans)
 
 
 def _topic_job_action(kind: JobKind) -> AdminAction:

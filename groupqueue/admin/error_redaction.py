@@ -27,13 +27,17 @@ from groupqueue import conf
 from groupqueue.admin.permissions import Permissions
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.calls import Flow
-from groupqueue.core.inspection.dead_letters import DeadLetter, DeadLetterFilter
+from groupqueue.core.identifiers import is_message_id
+from groupqueue.core.inspection.dead_letters import DeadLetter, DeadLetterFilter, get_cause_id
 from groupqueue.core.inspection.error_kinds import TIMEOUT_CLASS
 from groupqueue.core.inspection.explanations import Explanation
 from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.inspection.stored_messages import StoredMessage
 from groupqueue.core.operations.audit_log import Action
+from groupqueue.core.operations.bulk_jobs import JobView
+from groupqueue.core.operations.dead_steps import ORPHANS_TEXT
+from groupqueue.core.operations.redrive_guard import LEFT_TEXT
 from groupqueue.core.retries import LIMIT_REASONS
 from groupqueue.outbox.row_inspector import OutboxRow
 from groupqueue.queues import PartialQueue
@@ -116,7 +120,7 @@ class RedactingQueue(PartialQueue):
         value = getattr(record, name)
         if not isinstance(value, str):
             return self._redact(value)
-        if not value:
+        if not value or (name == "error" and _has_built_in_error(record)):
             return value
         match record, name:
             case Explanation(group=group), "reason":
@@ -159,3 +163,10 @@ class RedactingQueue(PartialQueue):
         if keep_class and class_prefix:
             return class_prefix.group() + _("(hidden)")
         return _("(hidden)")
+
+
+def _has_built_in_error(record: object) -> bool:
+    """Return whether a record's `error` is about the order of steps, and quotes no exception."""
+    if isinstance(record, DeadLetter):
+        return is_message_id(get_cause_id(record))
+    return isinstance(record, JobView) and record.error.startswith((LEFT_TEXT, ORPHANS_TEXT))

@@ -49,8 +49,9 @@ from groupqueue.admin.action_forms import (
 )
 from groupqueue.admin.downloads import stream_lines
 from groupqueue.admin.error_redaction import RedactingQueue, reject_error_filters, should_redact
+from groupqueue.admin.filter_params import get_filter_params
 from groupqueue.admin.formatting import abbreviate_groups
-from groupqueue.admin.pages import DASHBOARD, OVERVIEW, PAGES
+from groupqueue.admin.pages import DASHBOARD, OVERVIEW, PAGES, dead_letters
 from groupqueue.admin.permissions import Permissions
 from groupqueue.admin.request_state import PageContext
 from groupqueue.admin.template_context import get_layout_context, get_live_context
@@ -217,6 +218,8 @@ class Views:
             # Saving raised an error, or someone else has changed the payload. The user can try
             # again, but a redirect would discard the draft.
             return self._render_draft(request, form)
+        elif result and result.data.get("is_unconfirmed"):
+            return self._redirect_to_selection(name, form)
         elif result and result.outcome == "changed":
             return self._redirect_to_review(name, form)
         return self._redirect_back(form, followed_id)
@@ -231,6 +234,16 @@ class Views:
         else:
             url = self._page_url(form.queue, "group", group=form.group, review="1")
         return HttpResponseRedirect(url)
+
+    def _redirect_to_selection(self, name: str, form: ActionForm) -> HttpResponse:
+        """Redirect to the dead letters of a refused redrive or deletion, and to its warning."""
+        wanted = dict(parse_qsl(form.get_text("wanted"), keep_blank_values=True))
+        params = get_filter_params(wanted)
+        if entries := wanted.get("entry"):
+            if len(entries.split(",")) > dead_letters.PAGE_SIZE:  # They are a row of that page.
+                return HttpResponseRedirect(self._page_url(form.queue, "errors"))
+            params = {"action": name, "selected": entries}
+        return HttpResponseRedirect(self._page_url(form.queue, "dead", **params, review="1"))
 
     def _render_draft(self, request: HttpRequest, form: ActionForm) -> HttpResponse:
         """Show the edit page with the submitted payload, for the user to review or correct."""

@@ -11,6 +11,7 @@ from uuid import UUID
 from uuid_utils import reseed_rng, uuid7
 
 _MARK_LENGTH = 8
+_ID = re.compile(r"[0-9a-f]{32}")
 _DASHED_UUID = re.compile(r"[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 
 _seeded_pid = 0
@@ -19,6 +20,11 @@ _seeded_pid = 0
 def get_timestamp_ms(identifier: str) -> int:
     """Return an id's creation time, according to the machine that generated it."""
     return int(identifier[:12], 16)
+
+
+def is_message_id(text: str) -> bool:
+    """Return whether a text is a well-formed id. That of a corrupt message may not be."""
+    return _ID.fullmatch(text) is not None
 
 
 def new_id() -> str:

@@ -12,6 +12,7 @@ from functools import partial
 from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.codec import Content
+from groupqueue.core.identifiers import is_message_id
 from groupqueue.core.inspection.dead_letters import DeadLetter, get_cause_id
 from groupqueue.core.inspection.explanations import (
     Explanation,
@@ -27,7 +28,7 @@ from groupqueue.core.messages import SUBGROUP_SEPARATOR
 from groupqueue.outbox.row_inspector import OutboxRow, OutboxUnavailable
 from groupqueue.queues import PartialQueue
 from groupqueue.reports.inactive_messages import RelatedMessages, find_related
-from groupqueue.reports.message_details import find_message, is_message_id
+from groupqueue.reports.message_details import find_message
 from groupqueue.reports.outbox_rows import read_contents
 from groupqueue.reports.runs import read_runs
 

@@ -12,15 +12,22 @@ from django.utils.translation import gettext as _
 
 from groupqueue import conf
 from groupqueue.core.codec import Content
+from groupqueue.core.display_names import get_name
 from groupqueue.core.inspection.partial_reads import read_shards
 from groupqueue.core.inspection.snapshot import read_groups
 from groupqueue.core.inspection.worker_status import is_unresponsive
 from groupqueue.database.query_timeouts import query_timeout
 from groupqueue.exceptions import GroupQueueError
-from groupqueue.outbox.row_inspector import OutboxRow, translate_errors
+from groupqueue.outbox.row_inspector import (
+    OutboxRow,
+    OutboxUnavailable,
+    list_rows,
+    translate_errors,
+)
 from groupqueue.queues import PartialQueue
 
 NORMAL_WAIT = datetime.timedelta(seconds=10)
+MAX_CHECKED_ROWS = 200
 
 
 def read_contents(queue: str, rows: Sequence[OutboxRow]) -> dict[OutboxRow, Content]:
@@ -39,6 +46,18 @@ def read_contents(queue: str, rows: Sequence[OutboxRow]) -> dict[OutboxRow, Cont
                 envelope = queries.deserialize(bytes(data))
                 contents[by_key[key]] = codec.decode(envelope.body)
     return contents
+
+
+def describe_unsent(queue: str, topic: str) -> str:
+    """Say that cancelling a topic or task misses its rows in the outbox, if it may have any."""
+    with contextlib.suppress(OutboxUnavailable):
+        page = list_rows(queue, state="waiting", limit=MAX_CHECKED_ROWS)
+        names = {row.topic for row in page.rows}
+        for content in read_contents(queue, page.rows).values():
+            names.add(get_name(content.topic, content.payload))
+        if topic not in names and page.total <= MAX_CHECKED_ROWS:
+            return ""
+    return _("Messages that are still in the outbox aren't cancelled, and will run.")
 
 
 def explain_rows(queue: PartialQueue, rows: Sequence[OutboxRow]) -> dict[OutboxRow, str]:

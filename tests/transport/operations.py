@@ -290,6 +290,9 @@ OPERATIONS: dict[str, Prepare] = {
     ),
     "peek": _script_call(lambda prefix: calls.inspection.peek(prefix, "group", 0, 20, len)),
     "letters": _letters,
+    "were_redriven": _script_call(
+        lambda prefix: calls.dead_letters.were_redriven(prefix, ["0" * 32])
+    ),
     "leased": _script_call(lambda prefix: calls.inspection.leased(prefix, ["group"])),
     "redrive": _redrive,
     "drop": _drop,

@@ -415,6 +415,11 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
         {"from": "+", "to": "7-0", "limit": 100, "order": "newest", "tracebacks": 1},
         [],
     ),
+    "were_redriven": (
+        calls.dead_letters.were_redriven("prefix", ["an id", "another"]),
+        {"count": 2},
+        [{"id": "an id"}, {"id": "another"}],
+    ),
     "lookup": (
         calls.inspection.lookup(
             "prefix", {"dead": b"+", "history": b"7"}, group=b"A", text=b"a", max_bytes=9
@@ -894,6 +899,7 @@ def test_only_scripts_that_add_messages_are_rejected_when_redis_is_out_of_memory
             "jobs",
             "lagging",
             "letters",
+            "were_redriven",
             "locate",
             "lookup",
             "late",

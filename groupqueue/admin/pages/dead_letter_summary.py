@@ -23,6 +23,7 @@ from groupqueue.core.inspection.dead_letter_errors import (
     summarize_dead_letters,
 )
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
+from groupqueue.core.operations.dead_steps import DeadSteps
 
 PAGE_SIZE = 25
 
@@ -46,11 +47,13 @@ def read_summary(selection: DeadLetterFilter, context: PageContext) -> DeadLette
 def summary_table(summary: DeadLetterSummary, context: PageContext) -> Table:
     """Return a row for each kind of dead letter, with a button that redrives it."""
     counts = {
-        "scanned": formatting.format_number(summary.scanned),
+        "scanned": formatting.format_number(len(summary.scanned)),
         "total": formatting.format_number(summary.total),
     }
     if not summary.is_complete:
         note = _("Scanned the newest %(scanned)s of %(total)s dead letters.") % counts
+        if summary.has_gap:
+            note = _("Scanned %(scanned)s of %(total)s dead letters.") % counts
         if summary.kinds:
             note += " " + _("Follow a count to find or redrive older ones too.")
         if count := summary.unlisted_followers:
@@ -73,7 +76,7 @@ def summary_table(summary: DeadLetterSummary, context: PageContext) -> Table:
             numeric(_("First seen")),
             numeric(_("Last seen")),
         ),
-        rows=[_row(kind, context) for kind in summary.kinds],
+        rows=[_row(kind, summary, context) for kind in summary.kinds],
         note=note,
         empty=empty,
     )
@@ -93,7 +96,7 @@ def error_cells(title: str, samples: Sequence[tuple[str, str]]) -> tuple[Cell, l
     return header, list(cells_by_text.values())
 
 
-def _row(kind: DeadLetterKind, context: PageContext) -> Row:
+def _row(kind: DeadLetterKind, summary: DeadLetterSummary, context: PageContext) -> Row:
     selection, name = kind.selection, kind.latest.message.name
     criteria = {key: getattr(selection, key) for key in ("topic", "error", *KIND_PARAMS)}
     params = {key: value for key, value in criteria.items() if value is not None}
@@ -128,7 +131,12 @@ def _row(kind: DeadLetterKind, context: PageContext) -> Row:
         wanted = select_entries(letters)
         if not kind.followers:
             wanted["topic"] = name  # This describes the job in the log.
-        redrive = redrive_button(wanted, len(letters), letters, context)
+        entries = {letter.entry for letter in letters}
+        steps = DeadSteps(summary.scanned, entries, is_complete=summary.is_complete)
+        redrive = redrive_button(wanted, len(letters), letters, steps, context)
+        if summary.has_gap and kind.followers:
+            text = _("Later steps that weren't scanned stay dead letters until you redrive them.")
+            redrive = replace(redrive, confirmation=f"{redrive.confirmation} {text}")
         description = _("Redrive these dead letters: %s") % header.text
         buttons.append(replace(redrive, description=description))
     return Row(header, cells, buttons, samples=samples)

@@ -15,6 +15,7 @@ from groupqueue import conf
 from groupqueue.actions.base import ActionContext
 from groupqueue.actions.bulk import record_export
 from groupqueue.admin import formatting, payload_display
+from groupqueue.admin.action_forms import MAX_CHECKED, warn_about_drop
 from groupqueue.admin.components import (
     Block,
     Button,
@@ -28,27 +29,25 @@ from groupqueue.admin.components import (
     Table,
     numeric,
 )
-from groupqueue.admin.consequences import get_call_formatter
+from groupqueue.admin.consequences import get_call_formatter, with_warning
 from groupqueue.admin.error_redaction import should_redact
 from groupqueue.admin.filter_params import KIND_PARAMS, get_filter_params, parse_dead_letter_filter
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.group_tables import rate_field, reason_field
 from groupqueue.admin.request_state import PageContext
+from groupqueue.core.generated_groups import has_steps
 from groupqueue.core.inspection.dead_letter_ids import get_cutoff
-from groupqueue.core.inspection.dead_letter_reader import (
-    DeadLetterScan,
-    make_ref,
-    scan_newest,
-    split_by_group,
-)
+from groupqueue.core.inspection.dead_letter_reader import DeadLetterScan, scan_newest
 from groupqueue.core.inspection.dead_letters import (
+    ALL_DEAD_LETTERS,
     DeadLetter,
     DeadLetterFilter,
     get_order,
 )
-from groupqueue.core.operations.redrive_guard import find_left
+from groupqueue.core.operations.dead_steps import DeadSteps, describe_orphans, sample_dead_steps
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
+from groupqueue.reports import later_steps
 from groupqueue.reports.dead_letter_export import export_dead_letters
 from groupqueue.reports.effects import name_calls
 from groupqueue.reports.glossary import REASONS
@@ -88,10 +87,12 @@ def get_blocks(context: PageContext) -> list[Block]:
     buttons = []
     if table.rows and context.permissions.act_in_bulk and cutoff and has_all_shards:
         wanted = params | {"upto": cutoff}
-        buttons = [
-            redrive_button(wanted, count, scan.letters, context),
-            drop_button(wanted, count, scan.letters, context),
-        ]
+        steps = _read_steps(selection, scan.letters, context)
+        redrive = redrive_button(wanted, count, scan.letters, steps, context)
+        if scan.total > MAX_CHECKED and any(letter.reason == "group" for letter in scan.letters):
+            text = _("If a step's failure was deleted, it runs anyway, and the next page says so.")
+            redrive = replace(redrive, confirmation=f"{redrive.confirmation} {text}")
+        buttons = [redrive, drop_button(wanted, count, scan.letters, steps, context)]
         actions = [("redrive", _("Redrive selected")), ("drop", _("Delete selected"))]
         table = replace(table, selection_actions=actions)
     may_have_matches = count is None or count > 0
@@ -129,6 +130,22 @@ def _scan(
             with_tracebacks=False,
         )
     )
+
+
+def _read_steps(
+    selection: DeadLetterFilter, matches: Sequence[DeadLetter], context: PageContext
+) -> DeadSteps:
+    """Read what the dialogs need. If that misses a warning, their actions refuse."""
+    queue = context.queue
+    listed = [letter for letter in matches if has_steps(letter.group, letter.message.id)]
+    may_pass = any(letter.reason == "group" or has_expired(letter.message) for letter in listed)
+    if context.is_review or (may_pass and selection.entries):
+        return later_steps.read_steps(queue, selection, max_scanned=MAX_CHECKED)
+    may_free = bool(listed) and selection != ALL_DEAD_LETTERS
+    if not (may_pass or may_free):
+        return DeadSteps((), (), is_complete=False)
+    codec = conf.get_config(queue.name).codec
+    return queue.run(sample_dead_steps(queue.shards, codec, selection, matches))
 
 
 def _count_matches(scan: DeadLetterScan, context: PageContext, *, is_filtered: bool) -> int | None:
@@ -200,22 +217,15 @@ def _confirm_selection(context: PageContext) -> list[Block]:
         blocks.append(Notice(text=text))
     if letters:
         blocks.append(dead_letters_table(letters, context))
+        found = DeadLetterFilter(entries={letter.entry for letter in letters})
+        steps = _read_steps(found, letters, context)
         if context.params["action"] == "redrive":
-            button = redrive_selected_button(letters, _read_related(letters, context), context)
-            blocks.append(Editor(button=button))
+            blocks.append(Editor(button=redrive_selected_button(letters, steps, context)))
         elif context.params["action"] == "drop":
             wanted = {"entry": ",".join(letter.entry for letter in letters)}
-            blocks.append(Editor(button=drop_button(wanted, len(letters), letters, context)))
+            button = drop_button(wanted, len(letters), letters, steps, context)
+            blocks.append(Editor(button=button))
     return [*blocks, back]
-
-
-def _read_related(letters: Sequence[DeadLetter], context: PageContext) -> list[DeadLetter]:
-    """Read the dead letters of the groups in which a redrive of these may pass a failure."""
-    groups = {item.group for item in letters if item.reason == "group" or has_expired(item.message)}
-    if not groups:
-        return []
-    newest = context.queue.dead_letters(limit=MAX_SCANNED).letters
-    return [letter for letter in newest if letter.group in groups]
 
 
 def select_entries(letters: Sequence[DeadLetter]) -> dict[str, str]:
@@ -229,22 +239,17 @@ def select_entries(letters: Sequence[DeadLetter]) -> dict[str, str]:
 
 
 def redrive_selected_button(
-    letters: Sequence[DeadLetter], related: Sequence[DeadLetter], context: PageContext
+    letters: Sequence[DeadLetter], steps: DeadSteps, context: PageContext
 ) -> Button:
     """Return the button that redrives the dead letters that the user has picked.
 
-    They may only pass a failure if the dialog warns of one, which it looks for in `related`.
+    They may only pass a failure if the dialog warns of one.
     """
     wanted = select_entries(letters)
     by_entry = {letter.entry: letter for letter in letters}
-    others = split_by_group(make_ref(other) for other in related if other.entry not in by_entry)
-    passing, expired = [], []
-    for group, refs in split_by_group(map(make_ref, letters)).items():
-        held = find_left(refs, others.get(group, ()), now_ms=time.time() * 1000)
-        expired += [by_entry[ref.entry].message for ref in held if not ref.cause_id]
-        waiting = find_left(refs, others.get(group, ()), now_ms=0)
-        left_anyway = find_left(refs, (), now_ms=0)
-        passing += [by_entry[ref.entry].message for ref in waiting if ref not in left_anyway]
+    picked = steps.find_passing(now_ms=time.time() * 1000)
+    passing = [by_entry[ref.entry].message for ref in picked.followers]
+    expired = [by_entry[ref.entry].message for ref in picked.expired]
     texts = {
         _("%s will run without an earlier step, which stays a dead letter."): passing,
         _("%s expired and will be dropped, so later steps can run without it."): expired,
@@ -256,7 +261,8 @@ def redrive_selected_button(
     ]
     if warnings:
         del wanted["upto"]
-    button = redrive_button(wanted, len(letters), letters, context)
+    button = redrive_button(wanted, len(letters), letters, steps, context)
+    warnings += button.warnings
     return replace(button, warnings=warnings, is_safe=not warnings)
 
 
@@ -264,6 +270,7 @@ def redrive_button(
     selection: Mapping[str, str],
     total: int | None,
     examples: Sequence[DeadLetter],
+    steps: DeadSteps,
     context: PageContext,
 ) -> Button:
     """Return the button that starts a bulk job to redrive the selected dead letters.
@@ -279,21 +286,26 @@ def redrive_button(
         "%s will return to the front of their groups, and run in their original order.",
         total or 0,
     ) % _name_letters(examples, total, context)
-    return Button(
+    is_explicit = "upto" not in selection
+    staying = later_steps.describe_staying(steps, is_explicit=is_explicit)
+    orphans = later_steps.find_orphans(context.queue, steps, is_explicit=is_explicit)
+    button = Button(
         action="redrive",
         label=_("Redrive %(count)s") % {"count": _format_total(total)},
         description=description,
-        confirmation=confirmation,
+        confirmation=f"{confirmation} {staying}".rstrip(),
         fields=[reason_field()] if total == 1 else [rate_field(), reason_field()],
         hidden=_get_job_fields(selection, total),
-        is_safe=True,
+        is_safe=not orphans,
     )
+    return with_warning(button, describe_orphans(orphans))
 
 
 def drop_button(
     selection: Mapping[str, str],
     total: int | None,
     examples: Sequence[DeadLetter],
+    steps: DeadSteps,
     context: PageContext,
 ) -> Button:
     """Like `redrive_button`, but for a job that deletes the dead letters."""
@@ -301,7 +313,7 @@ def drop_button(
     if "entry" in selection:
         description = _("Delete these dead letters")
     confirmation = _("%s will be deleted, and can't be redriven afterwards.")
-    return Button(
+    button = Button(
         action="drop",
         label=_("Delete %(count)s") % {"count": _format_total(total)},
         description=description,
@@ -309,6 +321,7 @@ def drop_button(
         fields=[reason_field()] if total == 1 else [rate_field(), reason_field()],
         hidden=_get_job_fields(selection, total),
     )
+    return with_warning(button, warn_about_drop(steps))
 
 
 def _name_letters(examples: Sequence[DeadLetter], total: int | None, context: PageContext) -> str:

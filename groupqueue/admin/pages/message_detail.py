@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import cache, partial
 from itertools import chain
@@ -34,10 +34,14 @@ from groupqueue.admin.pages.task_options import describe_limit
 from groupqueue.admin.request_state import PageContext
 from groupqueue.admin.tracebacks import traceback_blocks
 from groupqueue.core.display_names import TASK_TOPICS
+from groupqueue.core.identifiers import is_message_id
 from groupqueue.core.inspection.dead_letter_errors import find_followers
+from groupqueue.core.inspection.dead_letter_reader import make_ref
 from groupqueue.core.inspection.dead_letters import DeadLetter
+from groupqueue.core.inspection.inactive_message_finder import Matches
 from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.json_output import json_or_repr
+from groupqueue.core.operations.dead_steps import DeadSteps
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
 from groupqueue.reports import effects
@@ -48,7 +52,6 @@ from groupqueue.reports.message_details import (
     describe_message,
     find_message,
     get_visible_result,
-    is_message_id,
 )
 from groupqueue.reports.message_details.base import TaskAttempt
 
@@ -361,9 +364,11 @@ def _permitted_buttons(details: MessageDetails, context: PageContext) -> Iterato
         yield from outbox.row_buttons([details.row], context, call)
     if details.dead_letter and context.permissions.act_in_bulk and not queue.skipped:
         letter = details.dead_letter
+        matches = effects.find_inactive(queue, letter.group, letter.message.id)
         if "run-again" not in actions:
-            yield _redrive_button(letter, context)
-        drop = dead_letters.drop_button({"entry": letter.entry}, 1, [letter], context)
+            yield _redrive_button(letter, matches, context)
+        steps = _get_steps([letter], matches)
+        drop = dead_letters.drop_button({"entry": letter.entry}, 1, [letter], steps, context)
         yield replace(drop, label=_("Delete"), description=_("Delete %s") % call)
     if "run-again" in actions and context.permissions.act_in_bulk:
         effect = effects.read_arrival(queue, details, is_exact=context.is_review)
@@ -377,16 +382,23 @@ def _read_removal(details: MessageDetails, context: PageContext) -> Effect:
         return Effect(kind="removal")
 
 
-def _redrive_button(letter: DeadLetter, context: PageContext) -> Button:
+def _redrive_button(letter: DeadLetter, matches: Matches | None, context: PageContext) -> Button:
     """Return the button that redrives a dead letter, and those that were set aside behind it."""
-    matches = effects.find_inactive(context.queue, letter.group, letter.message.id)
-    related = matches.dead_letters if matches else ()
-    letters = [letter, *find_followers([letter], related)]
+    letters = [letter, *find_followers([letter], matches.dead_letters if matches else ())]
+    steps = _get_steps(letters, matches)
     if len(letters) > 1:  # The user hasn't picked the followers, so they mustn't pass a failure.
         wanted = dead_letters.select_entries(letters)
-        return dead_letters.redrive_button(wanted, len(letters), letters, context)
-    button = dead_letters.redrive_selected_button(letters, related, context)
+        return dead_letters.redrive_button(wanted, len(letters), letters, steps, context)
+    button = dead_letters.redrive_selected_button(letters, steps, context)
     return replace(button, label=_("Redrive"))
+
+
+def _get_steps(selected: Sequence[DeadLetter], matches: Matches | None) -> DeadSteps:
+    """Return some dead letters of one group, along with the others that a search has found."""
+    related = matches.dead_letters if matches else ()
+    refs = {letter.entry: make_ref(letter) for letter in (*related, *selected)}
+    is_complete = matches is not None and "dead" not in matches.incomplete
+    return DeadSteps(refs.values(), {letter.entry for letter in selected}, is_complete=is_complete)
 
 
 def _release_button(details: MessageDetails, group: GroupView) -> Button:

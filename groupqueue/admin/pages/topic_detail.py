@@ -38,6 +38,7 @@ from groupqueue.core.inspection.error_summary import MAX_GROUPS_FOR_PAGES
 from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.reports.effects import describe_released
 from groupqueue.reports.older_workers import describe_older_workers
+from groupqueue.reports.outbox_rows import describe_unsent
 from groupqueue.reports.topic_details import (
     PERIODS,
     TopicDetails,
@@ -200,11 +201,12 @@ def _cancel_button(details: TopicDetails, context: PageContext) -> Button:
         " are running. Later messages in their groups will run without them."
     )
     released = describe_released(context.queue, topic, details.errors, get_call_formatter(context))
+    unsent = describe_unsent(context.queue_name, topic)
     return Button(
         action="cancel-topic",
         label=_("Cancel waiting messages"),
         description=_("Cancel all waiting messages of %s") % formatting.plain(topic).text,
-        confirmation=f"{describe_unfinished(details.unfinished)} {warning}",
+        confirmation=f"{describe_unfinished(details.unfinished)} {warning} {unsent}".rstrip(),
         warnings=[released] if released else [],
         fields=[rate_field(), reason_field()],
         hidden={

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from groupqueue.core.calls.common import (
+    MAX_LISTED_PER_CALL,
     Argument,
     OperatorAction,
     Reply,
@@ -90,6 +91,13 @@ def redrive(
     return ScriptCall(
         "redrive", prefix, arguments, decode, repeatable=True, action=OperatorAction()
     )
+
+
+def were_redriven(prefix: str, message_ids: Sequence[str]) -> ScriptCall[list[int]]:
+    """Check up to 500 messages for a redrive after which they weren't dead-lettered again."""
+    validate_batch_size(message_ids, MAX_LISTED_PER_CALL, "messages")
+    arguments: list[Argument] = [len(message_ids), *map(encode_name, message_ids)]
+    return ScriptCall("were_redriven", prefix, arguments, list, repeatable=True)
 
 
 def drop(prefix: str, entries: Sequence[str]) -> ScriptCall[int]:

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
 from groupqueue.core.generated_groups import has_steps
+from groupqueue.core.inspection.dead_letter_reader import DeadLetterRef, make_ref
 from groupqueue.core.inspection.dead_letters import (
     DeadLetter,
     DeadLetterFilter,
@@ -71,7 +72,9 @@ class DeadLetterSummary(NamedTuple):
     kinds: tuple[DeadLetterKind, ...]
     kind_count: int
     """The number of kinds on all pages."""
-    scanned: int
+    scanned: Sequence[DeadLetterRef]
+    has_gap: bool
+    """Whether some of the scanned dead letters are older than unscanned ones."""
     total: int
     """The number of dead letters, regardless of the filter."""
     is_complete: bool
@@ -114,7 +117,8 @@ def summarize_dead_letters(
     return DeadLetterSummary(
         kinds=kinds,
         kind_count=len(ranked),
-        scanned=len(scan.letters),
+        scanned=tuple(map(make_ref, scan.letters)),
+        has_gap=scan.has_gap,
         total=scan.total,
         is_complete=not scan.has_more,
         unlisted_followers=unlisted,

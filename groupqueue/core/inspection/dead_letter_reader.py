@@ -48,6 +48,7 @@ class DeadLetterRef(NamedTuple):
     """The failed step behind which it was set aside, if any."""
     died_ms: int
     expires_ms: float
+    reason: str
 
 
 def make_ref(letter: DeadLetter) -> DeadLetterRef:
@@ -60,6 +61,7 @@ def make_ref(letter: DeadLetter) -> DeadLetterRef:
         cause_id=get_cause_id(letter) if has_steps(letter.group) else "",
         died_ms=round(letter.died_at.timestamp() * 1000),
         expires_ms=get_expiry_ms(letter.message),
+        reason=letter.reason,
     )
 
 

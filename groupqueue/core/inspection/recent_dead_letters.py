@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -10,14 +11,22 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.calls.dead_letters import MAX_READ_PER_CALL
 from groupqueue.core.codec import Codec
-from groupqueue.core.inspection.dead_letter_ids import with_shard
-from groupqueue.core.inspection.dead_letters import DeadLetter, dead_letters_decoder
+from groupqueue.core.identifiers import get_timestamp_ms, is_message_id
+from groupqueue.core.inspection.dead_letter_ids import entry_sort_key, with_shard
+from groupqueue.core.inspection.dead_letters import (
+    DeadLetter,
+    DeadLetterPage,
+    dead_letters_decoder,
+    get_cause_id,
+)
 from groupqueue.core.inspection.partial_reads import SkippedShards, read_shards
 from groupqueue.core.shard_router import Shards
 
 MAX_SCANNED = 2000
 MIN_SCANNED_PER_SHARD = 500
 MAX_CALLS = 32  # For each shard. A call reads about 0.5 MB at most.
+PROBE_SIZE = 30
+MAX_PROBES = 32  # Enough to bisect a month to the millisecond.
 
 
 class Scan(NamedTuple):
@@ -26,10 +35,12 @@ class Scan(NamedTuple):
     letters: tuple[DeadLetter, ...]
     total: int
     has_more: bool
+    has_gap: bool = False
+    """Whether the scan skipped some dead letters to reach older ones."""
 
 
 def scan_recent(shards: Shards, codec: Codec, skipped: SkippedShards | None) -> Flow[Scan]:
-    """Read the newest dead letters of each shard, and older ones until one of them is a failure."""
+    """Read each shard's newest dead letters, and as many of the failures that they waited for."""
 
     def scan_shard(prefix: str) -> Flow[Scan]:
         share = math.ceil(MAX_SCANNED / shards.layout.in_use)
@@ -42,7 +53,8 @@ def scan_recent(shards: Shards, codec: Codec, skipped: SkippedShards | None) -> 
         for letter in scan.letters
     )
     total = sum(scan.total for scan in scans.values())
-    return Scan(letters, total, bool(skipped) or any(scan.has_more for scan in scans.values()))
+    has_more = bool(skipped) or any(scan.has_more for scan in scans.values())
+    return Scan(letters, total, has_more, any(scan.has_gap for scan in scans.values()))
 
 
 def read_page(
@@ -74,15 +86,70 @@ def read_after(prefix: str, codec: Codec, entry: str) -> Flow[tuple[tuple[DeadLe
 
 def _scan_newest(prefix: str, codec: Codec, limit: int) -> Flow[Scan]:
     letters: tuple[DeadLetter, ...] = ()
-    total, has_more = 0, False
+    total, has_more, has_gap = 0, False, False
+    newest, wanted = "+", limit
     for _ in range(MAX_CALLS):
-        newest = f"({letters[-1].entry}" if letters else "+"
-        count = limit - len(letters) if len(letters) < limit else limit
-        page = yield from read_page(prefix, codec, newest, "-", count)
+        if len(letters) == limit == wanted and (waiting := _find_without_cause(letters)):
+            wanted += limit
+            if total > wanted and _are_followers(letters[-PROBE_SIZE:]):
+                start = yield from _skip_followers(prefix, codec, newest, waiting)
+                has_gap = start != newest
+                newest = start
+        if len(letters) >= wanted:
+            break
+        page = yield from read_page(prefix, codec, newest, "-", wanted - len(letters))
         letters += page.letters
         total = total or page.total  # Later pages also count dead letters that are too new.
         has_more = page.has_more and len(letters) < total
-        has_failure = any(letter.reason != "group" for letter in letters)
-        if not has_more or (len(letters) >= limit and has_failure):
+        if not has_more:
             break
-    return Scan(letters, total, has_more)
+        newest = f"({letters[-1].entry}"
+    return Scan(letters, total, has_more or (has_gap and len(letters) < total), has_gap)
+
+
+def _find_without_cause(letters: Sequence[DeadLetter]) -> list[DeadLetter]:
+    known_ids = {letter.message.id for letter in letters}
+    followers = [letter for letter in letters if is_message_id(get_cause_id(letter))]
+    return [letter for letter in followers if get_cause_id(letter) not in known_ids]
+
+
+def _are_followers(letters: Sequence[DeadLetter]) -> bool:
+    """Return whether so few of these failed themselves that they may be unrelated to the rest."""
+    return sum(not get_cause_id(letter) for letter in letters) <= len(letters) // 10
+
+
+def _skip_followers(
+    prefix: str, codec: Codec, newest: str, followers: Sequence[DeadLetter]
+) -> Flow[str]:
+    """Return where to continue a scan that has reached `newest`, to find some followers' causes.
+
+    In a large incident, thousands of groups fail before workers set aside their later steps. The
+    stream then has a run of failures and a run of followers, so bisect it by time for the boundary.
+    """
+    # A cause failed after both of these times. Either may be too late, because an id has the time
+    # of another clock, and a message that was restored from the database has a new publish time.
+    created_ms = min(get_timestamp_ms(get_cause_id(letter)) for letter in followers)
+    published_at = min(letter.message.published_at for letter in followers)
+    low_ms = min(created_ms, round(published_at.timestamp() * 1000))
+    high_ms, _sequence = entry_sort_key(newest.lstrip("("))
+    for _ in range(MAX_PROBES):
+        if low_ms > high_ms:
+            break
+        middle_ms = (low_ms + high_ms) // 2
+        page: DeadLetterPage = yield calls.dead_letters.letters(
+            prefix,
+            str(middle_ms),
+            newest,
+            PROBE_SIZE,
+            newest_first=False,
+            decode=dead_letters_decoder(codec),
+            with_tracebacks=False,
+        )
+        if _are_followers(page.letters):
+            high_ms = middle_ms - 1
+            newest = page.letters[-1].entry if page.letters else newest
+        elif get_cause_id(page.letters[-1]):  # This is the boundary.
+            return page.letters[-1].entry
+        else:
+            low_ms = middle_ms + 1
+    return newest

@@ -44,6 +44,7 @@ from groupqueue.core.operations.bulk_planner import (
     plan_retries,
 )
 from groupqueue.core.operations.cancellation import Canceller, GetResultMs, find_messages
+from groupqueue.core.operations.dead_steps import describe_orphans, find_deleted
 from groupqueue.core.operations.redrive_guard import RedriveGuard, describe_left
 from groupqueue.core.shard_router import Shards
 from groupqueue.exceptions import GroupQueueError, ServerOutOfMemory, ServerUnavailable, WrongShards
@@ -154,6 +155,9 @@ class _JobRunner:
         self._scan_cursors: dict[int, str] = {}
         self._failed_groups: set[str] = set()
         self._left: set[DeadLetterRef] = set()
+        self._guards: list[RedriveGuard] = []
+        self._orphans: set[DeadLetterRef] = set()
+        """The selected steps whose failure was deleted."""
         self._failed_permanently = 0
         self._seconds_since_poll = 0.0
         self._definition: BulkJob | None = None
@@ -328,10 +332,13 @@ class _JobRunner:
         refs = [
             ref for ref in (yield from reader.read_refs()) if entry_sort_key(ref.entry) <= cutoff
         ]
+        if definition.kind == "redrive":
+            yield from self._report_orphans(prefix, refs)
         reason, interrupted = f"{PAUSE_REASON} by job {job.id}", set[str]()
         if job.total and definition.kind == "redrive":  # A previous worker started this job.
             interrupted = yield from find_paused_groups(prefix, reason)
         guard = RedriveGuard(self._codec, definition.filter, self._cutoffs[shard], self._left)
+        self._guards.append(guard)
         plan = plan_dead_letters(
             definition,
             refs,
@@ -343,6 +350,12 @@ class _JobRunner:
         size = _get_batch_size(definition, calls.dead_letters.MAX_REDRIVEN_PER_CALL)
         process = partial(self._process_dead_letters, shard, guard, to_tail=definition.to_tail)
         return [_Batch(steps, process(steps)) for steps in batch_steps(plan, size)]
+
+    def _report_orphans(self, prefix: str, refs: Sequence[DeadLetterRef]) -> Flow[None]:
+        cause_ids = {ref.cause_id for ref in refs} - {"", *(ref.message_id for ref in refs)}
+        deleted = yield from find_deleted(prefix, self._codec, cause_ids)
+        self._orphans.update(ref for ref in refs if ref.cause_id in deleted)
+        self.error = describe_orphans(self._orphans)
 
     def _plan_cancellations(
         self, definition: BulkJob, found: Sequence[tuple[Cancellation, bytes]]
@@ -438,7 +451,9 @@ class _JobRunner:
             step = step.without(left)
             self._progress = self._progress._replace(failed=self._progress.failed + len(left))
             if not self._failed_groups:  # Don't hide an error.
-                self.error = describe_left(self._left)
+                self._orphans -= left
+                left_text = describe_left(self._left, max(guard.now_ms for guard in self._guards))
+                self.error = f"{describe_orphans(self._orphans)} {left_text}".lstrip()
         if changed:
             self._unlogged += changed
             self._add_to_log(step)

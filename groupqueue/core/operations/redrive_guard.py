@@ -21,6 +21,13 @@ from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.inspection.recent_dead_letters import read_after
 from groupqueue.core.text_formatting import printable
 
+LEFT_TEXT = "Dead letters left, because they wait for an earlier step:"
+
+
+def is_explicit(selection: DeadLetterFilter) -> bool:
+    """Return whether the operator has picked a filter's entries; see `RedriveGuard`."""
+    return bool(selection.entries) and not selection.cutoff
+
 
 class RedriveGuard:
     """Decides which dead letters of one shard a redrive must leave.
@@ -39,11 +46,13 @@ class RedriveGuard:
         self, codec: Codec, selection: DeadLetterFilter, newest_entry: str, left: set[DeadLetterRef]
     ) -> None:
         self._codec = codec
-        self._is_explicit = bool(selection.entries) and not selection.cutoff
+        self._is_explicit = is_explicit(selection)
         self._staying = defaultdict[str, dict[str, DeadLetterRef]](dict)
         """The dead letters that haven't been admitted, by group and message id."""
         self.cursor = newest_entry if self._is_explicit else NO_ENTRY
         """The last entry that was read."""
+        self.now_ms = 0
+        """The shard's time when an expiry was last checked."""
         self._left = left
 
     def admit(self, prefix: str, refs: Sequence[DeadLetterRef]) -> Flow[list[DeadLetterRef]]:
@@ -51,6 +60,7 @@ class RedriveGuard:
         now_ms = 0  # Nothing has expired by then.
         if not self._is_explicit and any(ref.expires_ms < math.inf for ref in refs):
             now_ms, *_ = yield calls.inspection.trend(prefix, minutes=1, last=0, decode=list)
+            self.now_ms = now_ms
         if any(ref.cause_id or ref.expires_ms <= now_ms for ref in refs):
             yield from self._read_new(prefix)
         admitted = []
@@ -91,26 +101,25 @@ def find_left(
 ) -> list[DeadLetterRef]:
     """Return those of a group's selected dead letters that must stay as long as the others do.
 
-    So must a cause that has expired by `now_ms`, because a worker would drop it.
+    So must a step that others wait for if it has expired by `now_ms`: a worker would drop it.
     """
     refs = sorted((*selected, *others), key=attrgetter("order"))
     selected_ids = {ref.message_id for ref in selected}
-    cause_ids = {ref.cause_id for ref in refs}
+    expired = _find_expired(refs, now_ms)
     unvisited = {ref.message_id: ref for ref in refs}
     blocked_causes = {ref.message_id for ref in others}
     last_death_ms = 0  # Among the earlier dead letters that stay.
     left = []
     for ref in refs:
         unvisited.pop(ref.message_id, None)
+        must_stay = ref in expired
         if ref.cause_id:
             # A cause that failed again after a redrive to the tail has lost its place.
             later_cause = unvisited.get(ref.cause_id)
             overtakes_cause = later_cause is not None and later_cause.died_ms > ref.died_ms
             # An order is the time of the first dead-lettering. Older failures are unrelated.
             passes_new_failure = last_death_ms >= ref.order // 1000
-            must_stay = ref.cause_id in blocked_causes or overtakes_cause or passes_new_failure
-        else:
-            must_stay = ref.expires_ms <= now_ms and ref.message_id in cause_ids
+            must_stay |= ref.cause_id in blocked_causes or overtakes_cause or passes_new_failure
         if ref.message_id in selected_ids:
             if not must_stay:
                 continue
@@ -120,13 +129,30 @@ def find_left(
     return left
 
 
-def describe_left(left: Collection[DeadLetterRef]) -> str:
+def describe_left(left: Collection[DeadLetterRef], now_ms: float) -> str:
     """Say how many dead letters a redrive has left, and what to do about them."""
     text = (
-        f"Dead letters left, because they wait for an earlier step: {len(left):,}, such as in group"
+        f"{LEFT_TEXT} {len(left):,}, such as in group"
         f" {printable(min(ref.group for ref in left))}. Redrive them along with that step, or after"
         " it has run. To run them without it, delete it first, or select their entries."
     )
-    if expired := sum(not ref.cause_id for ref in left):
-        text += f" Of those, {expired:,} failed and then expired, and can only be run again."
+    if expired := sum(not ref.cause_id or ref.expires_ms <= now_ms for ref in left):
+        text += f" Of those, {expired:,} expired, and can only be run again or deleted."
     return text
+
+
+def _find_expired(refs: Sequence[DeadLetterRef], now_ms: float) -> set[DeadLetterRef]:
+    """Return the expired steps that others wait for, given a group's dead letters in order."""
+    cause_ids = {ref.cause_id for ref in refs}
+    expired = set()
+    later_cause_ids = set()  # Of the later followers that can still run.
+    next_death_ms = math.inf  # When the first of those was set aside.
+    for ref in reversed(refs):
+        if ref.expires_ms <= now_ms:
+            is_waited_for = ref.cause_id in later_cause_ids or ref.died_ms >= next_death_ms
+            if is_waited_for or ref.message_id in cause_ids:
+                expired.add(ref)
+        elif ref.cause_id:
+            later_cause_ids.add(ref.cause_id)
+            next_death_ms = ref.order // 1000
+    return expired

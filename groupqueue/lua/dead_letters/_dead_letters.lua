@@ -62,6 +62,7 @@ local function dead_letter(shard, group, tier, reason, error_text, details)
   if type(added) == "table" and added.err then return false, added.err end
   record_dead_letter(shard, fields) -- In the journal of a durable queue.
   redis.call("LPOP", list)
+  redis.call("DEL", prefix .. ":redriven:" .. id) -- The entry has its value now.
   -- The message may have been published with `hold`.
   if shard.size.holding > 0 then delete_scheduled(shard, { id }) end
   return true

@@ -4,7 +4,8 @@
 -- message's `order` is that time in µs. Unlike an entry id, it outlasts a second failure, resharding and a restore.
 --
 -- `redriven:<id>` is "<number of redrives> <time of the first dead-lettering in ms> <order>". A message that was
--- redriven to the tail has given up its order, and earlier releases stored none.
+-- redriven to the tail has given up its order, and earlier releases stored none. While a message is a dead letter, its
+-- entry has that value instead. So a failure with neither an entry nor the key was deleted.
 
 --@define parse_redriven
 -- Return the three numbers in a value of `redriven:<id>`. Those that it lacks are nil.

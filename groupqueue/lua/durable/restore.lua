@@ -178,7 +178,7 @@ local function restore_messages(lost)
     elseif row.due then
       restore_schedule(row)
     end
-    if row.order then
+    if row.order and not row.dead then
       local redrives = 1 -- The row doesn't have the number.
       save_redriven(shard, row.id, redrives, math.floor(row.order / 1000), row.order)
     end

@@ -189,7 +189,8 @@ def _format_dead_letters(summary: DeadLetterSummary) -> str:
     if summary.unlisted_followers:
         followers = output.pluralize(summary.unlisted_followers, "later step")
         lines.append(f"not listed: {followers}, dead-lettered behind other failures")
-    lines.append(f"scanned the newest {summary.scanned:,} of {summary.total:,} dead letters")
+    scanned = "scanned" if summary.has_gap else "scanned the newest"
+    lines.append(f"{scanned} {len(summary.scanned):,} of {summary.total:,} dead letters")
     return "\n".join(lines)
 
 
@@ -227,7 +228,7 @@ def _dead_letters_to_dict(summary: DeadLetterSummary) -> dict[str, object]:
         "kinds": kinds,
         "total": summary.kind_count,
         "letters": summary.total,
-        "letters_seen": summary.scanned,
+        "letters_seen": len(summary.scanned),
         "is_complete": summary.is_complete,
     }
 

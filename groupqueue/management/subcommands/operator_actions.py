@@ -6,6 +6,7 @@ The changes themselves are made by `groupqueue.actions`.
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -24,13 +25,16 @@ from groupqueue.actions import (
 from groupqueue.actions.base import ActionContext, ActionResult
 from groupqueue.common.command_lines import format_command_line
 from groupqueue.core.calls.common import MAX_LISTED_PER_CALL
-from groupqueue.core.inspection.dead_letter_ids import NO_ENTRY
+from groupqueue.core.inspection.dead_letter_ids import NO_ENTRY, get_cutoff
+from groupqueue.core.inspection.dead_letter_reader import DeadLetterRef
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.inspection.error_summary import read_errors
 from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.inspection.recent_dead_letters import MAX_SCANNED
 from groupqueue.core.inspection.topic_messages import read_unfinished
+from groupqueue.core.operations.dead_steps import DeadSteps, describe_orphans
 from groupqueue.core.operations.groups import count_purgeable, count_waiting
+from groupqueue.core.operations.redrive_guard import is_explicit
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.management import arguments
 from groupqueue.management.base import Options, Subcommand, action_handler
@@ -54,6 +58,7 @@ from groupqueue.management.subcommands.results import DROP_RESULTS
 from groupqueue.management.subcommands.runs import RUN_AGAIN
 from groupqueue.management.tables import MAX_LOOKUP_CALLS
 from groupqueue.queues import Queue
+from groupqueue.reports import later_steps
 from groupqueue.reports.effects import (
     Effect,
     GroupEffects,
@@ -62,8 +67,10 @@ from groupqueue.reports.effects import (
     read_removal,
     warn_about_expired,
 )
+from groupqueue.reports.outbox_rows import describe_unsent
 from groupqueue.reports.topic_details import describe_unfinished
 
+MAX_LISTED_ENTRIES = 2000
 _PURGED_GROUP_CONTINUES = (
     "Delayed messages, and others that join the group later, will run unless it is paused."
 )
@@ -112,7 +119,8 @@ def _cancel_topic(context: ActionContext, options: Options) -> ActionResult:
     result = topics.submit_job(
         context, "cancel", options["topic"], per_second=per_second, until=until
     )
-    return append_consequence(result, GROUPS_CONTINUE)
+    unsent = describe_unsent(context.queue.name, options["topic"])
+    return _add_warnings(append_consequence(result, GROUPS_CONTINUE), [unsent])
 
 
 @action_handler
@@ -185,23 +193,36 @@ def _reschedule(context: ActionContext, options: Options) -> ActionResult:
 def _redrive(context: ActionContext, options: Options) -> ActionResult:
     selection = arguments.get_dead_letter_selection(options)
     to_tail, per_second = options["to_tail"], options["per_second"]
+    warnings = _warn_about_redrive(context.queue, selection)
     if options["background"]:
-        return bulk.submit_job(
-            context, "redrive", selection, to_tail=to_tail, per_second=per_second
-        )
+        job = bulk.submit_job(context, "redrive", selection, to_tail=to_tail, per_second=per_second)
+        return _add_warnings(job, warnings)
     result = bulk.redrive(context, selection, to_tail=to_tail, per_second=per_second)
+    result = _add_warnings(result, warnings)
     if "until" in result.data and not (result.warnings or options["json"]):
         with contextlib.suppress(GroupQueueError):  # The redrive itself has succeeded.
             return append_consequence(result, _advise_on_rest(context.queue, result))
     return result
 
 
+def _warn_about_redrive(queue: Queue, selection: DeadLetterFilter) -> list[str]:
+    steps = later_steps.read_steps(queue, selection, only_passing=True)
+    orphans = later_steps.find_orphans(queue, steps, is_explicit=is_explicit(selection))
+    picked = later_steps.warn_about_picked(steps) if is_explicit(selection) else []
+    return [describe_orphans(orphans), *picked]
+
+
 def _advise_on_rest(queue: Queue, redrive: ActionResult) -> str:
     """Say what to do with the dead letters that a redrive didn't select."""
-    page = queue.dead_letters(DeadLetterFilter(reason="group"), limit=1, scan_limit=MAX_SCANNED)
+    set_aside = DeadLetterFilter(reason="group")
+    page = queue.dead_letters(set_aside, limit=1, scan_limit=MAX_SCANNED)
     if page.letters:
         command = format_command_line(queue.name, "redrive --reason group")
-        return f"To redrive the steps that were set aside behind failures, run `{command}`."
+        advice = f"To redrive the steps that were set aside behind failures, run `{command}`."
+        if orphans := later_steps.find_orphans(queue, later_steps.read_steps(queue, set_aside)):
+            deletion = f"To delete them first, {_advise_deletion(queue, orphans)}"
+            advice += f" {describe_orphans(orphans)} {deletion}"
+        return advice
     option = f"--until {redrive.data['until']}"
     if "upto" in redrive.data:
         option = f"--cutoff {redrive.data['upto']}"
@@ -218,9 +239,45 @@ def _advise_on_rest(queue: Queue, redrive: ActionResult) -> str:
 def _drop(context: ActionContext, options: Options) -> ActionResult:
     selection = arguments.get_dead_letter_selection(options).before(options.get("confirmed_until"))
     selection = replace(selection, cutoff=selection.cutoff or options.get("confirmed_cutoff"))
+    warning = ""
+    steps = _read_dropped_steps(context.queue, selection, options)
+    if freed := steps.find_waiting():
+        deletion = _advise_deletion(
+            context.queue, freed, are_all_set_aside=len(freed) == steps.other_set_aside
+        )
+        warning = later_steps.warn_about_freed(freed, is_exact=steps.is_complete)
+        warning += f" To delete the later steps too, {deletion}"
     if options["background"]:
-        return bulk.submit_job(context, "drop", selection)
-    return bulk.drop(context, selection)
+        return _add_warnings(bulk.submit_job(context, "drop", selection), [warning])
+    return _add_warnings(bulk.drop(context, selection), [warning])
+
+
+def _read_dropped_steps(queue: Queue, selection: DeadLetterFilter, options: Options) -> DeadSteps:
+    if options["all"]:  # No step remains.
+        return DeadSteps((), (), is_complete=True)
+    return later_steps.read_steps(queue, selection)
+
+
+def _advise_deletion(
+    queue: Queue, refs: Sequence[DeadLetterRef], *, are_all_set_aside: bool = False
+) -> str:
+    """Say how to delete some followers, but not those of other failures."""
+    entries = [ref.entry for ref in refs]
+    if are_all_set_aside:
+        options = f"--reason group --cutoff {get_cutoff(entries)}"
+        return f"run `{format_command_line(queue.name, f'drop {options}')}`."
+    if len(entries) <= MAX_LISTED_ENTRIES:
+        return f"run `{format_command_line(queue.name, 'drop', *entries)}`."
+    command = format_command_line(queue.name, "drop --reason group --group GROUP")
+    return f"run `{command}` for each of their groups."
+
+
+def _add_warnings(result: ActionResult, warnings: Iterable[str]) -> ActionResult:
+    """Add the warnings that aren't empty, unless the action changed nothing."""
+    if result.outcome in ("ok", "interrupted"):
+        for warning in filter(None, warnings):
+            result = result.with_warning(warning)
+    return result
 
 
 def _read_start(queue: Queue, options: Options) -> Effect:
@@ -322,7 +379,8 @@ def _cancel_topic_prompt(queue: Queue, options: Options) -> str:
     counts = describe_unfinished(queue.run(read))
     question = f"Cancel all waiting messages of {identifier(topic)}?"
     released = describe_released(queue, topic, errors, format_call)
-    return join_lines(counts, GROUPS_CONTINUE, released, question)
+    unsent = describe_unsent(queue.name, topic)
+    return join_lines(counts, unsent, GROUPS_CONTINUE, released, question)
 
 
 def _drop_prompt(queue: Queue, options: Options) -> str:
@@ -333,8 +391,11 @@ def _drop_prompt(queue: Queue, options: Options) -> str:
         return ""
     options["confirmed_until"] = newest.until
     options["confirmed_cutoff"] = bulk.get_shard_cutoff(queue)
+    steps = _read_dropped_steps(queue, selection, options)
+    warning = later_steps.warn_about_freed(steps.find_waiting(), is_exact=steps.is_complete)
     return join_lines(
         f"The queue has {pluralize(newest.total, 'dead letter')}.",
+        warning and f"{warning} The result will say how to delete the later steps too.",
         f"Delete the selected dead letters ({bulk.describe_filter(selection)})?",
     )
 

@@ -6,7 +6,6 @@ from groupqueue.reports.message_details.base import MessageDetails, get_visible_
 from groupqueue.reports.message_details.lookup import (
     find_by_id,
     find_message,
-    is_message_id,
     strip_ellipsis,
 )
 from groupqueue.reports.message_details.wording import describe_message
@@ -17,6 +16,5 @@ __all__ = [
     "find_by_id",
     "find_message",
     "get_visible_result",
-    "is_message_id",
     "strip_ellipsis",
 ]

@@ -30,7 +30,12 @@ from groupqueue import conf
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.core.codec import Codec
-from groupqueue.core.identifiers import get_timestamp_ms, normalize_id, normalize_message
+from groupqueue.core.identifiers import (
+    get_timestamp_ms,
+    is_message_id,
+    normalize_id,
+    normalize_message,
+)
 from groupqueue.core.inspection.dead_letter_ids import split_entry
 from groupqueue.core.inspection.dead_letter_reader import read_newest
 from groupqueue.core.inspection.dead_letters import DeadLetter, DeadLetterFilter
@@ -63,7 +68,6 @@ from groupqueue.reports.outbox_rows import read_contents
 
 MAX_HISTORY_ENTRIES = 20
 
-_ID = re.compile(r"[0-9a-f]{32}")
 _STATES_BY_STATUS: dict[str, State] = {
     "trying": "running",
     "retried": "retrying",
@@ -88,18 +92,13 @@ def find_message(
     """
     group, message_id = normalize_message(group, message_id)
     has_only_entry = entry and not message_id
-    if not has_only_entry and not _ID.fullmatch(message_id):
+    if not has_only_entry and not is_message_id(message_id):
         text = _("A message id has 32 hex digits, got %r. Search for a partial id instead.")
         raise InvalidArgument(text % message_id[:80])
     if group:
         group = validate_group(group)
     details = MessageDetails(id=message_id, group=group)
     return queue.run(_Lookup(queue, details, max_calls).run(entry))
-
-
-def is_message_id(text: str) -> bool:
-    """Return whether a text is a well-formed id. That of a corrupt message may not be."""
-    return _ID.fullmatch(text) is not None
 
 
 def strip_ellipsis(text: str) -> str:
@@ -110,7 +109,7 @@ def strip_ellipsis(text: str) -> str:
 def find_by_id(queue: PartialQueue, text: str) -> MessageDetails | None:
     """Look up a search text as a full message id. Return None if nothing is known about it."""
     message_id = normalize_id(text).lower()
-    if not _ID.fullmatch(message_id):
+    if not is_message_id(message_id):
         return None
     details = find_message(queue, message_id, max_calls=3)
     if details.state == "unknown" and not details.message:
@@ -136,7 +135,7 @@ class _Lookup:
         details = self._details
         if entry:
             yield from self._read_dead_letter(entry)
-        if not _ID.fullmatch(details.id):
+        if not is_message_id(details.id):
             # Only the entry was given, and its dead letter is corrupt or no longer exists.
             details.state = "dead"
             return details
