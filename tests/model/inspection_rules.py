@@ -22,6 +22,7 @@ INSPECTIONS = (
     *("peek", "explain", "message_status", "list_scheduled", "letters", "audit_log", "jobs"),
     *("held", "survey", "inspect", "integrity", "repair", "errors", "trend", "find", "rank"),
     *("scan_ids", "scan_messages", "lookup", "sample", "running", "late", "leased", "expired"),
+    "were_redriven",
 )
 
 
@@ -210,6 +211,15 @@ class InspectionRules(BaseRules):
                 ids += [to_text(entry) for entry, _ in rows]
                 assert has_more or len(ids) == total
             assert ids == (entries[::-1] if newest_first else entries)
+
+    def _check_were_redriven(self, name: str, _: int) -> None:
+        group = self.model.groups.get(name)
+        queued = [message.id for message in group.messages] if group else []
+        expected = {message_id: 1 for message_id in queued if message_id in self.model.orders}
+        expected |= {dead_letter.message.id: 0 for dead_letter in self.model.dead}
+        expected["0" * 32] = 0
+        call = calls.dead_letters.were_redriven(self.prefix, list(expected))
+        assert self.transport.perform(call) == list(expected.values())
 
     def _check_audit_log(self, name: str, page_size: int) -> None:
         for target, expected in (("", self.model.log), (name, [name] * self.model.log.count(name))):
