@@ -263,7 +263,7 @@ def _validate_delay(name: str, value: object) -> float:
         return max(seconds, 0)  # `due - now` is negative if that time has just passed.
     hint = f", or {DURATION_HINT}" if isinstance(seconds, str) else ""
     raise InvalidArgument(
-        f"{name} delay must be from 0 to {MAX_DELAY_SECONDS} seconds{hint}, got {value!r}"
+        f"{name} delay must be at most {MAX_DELAY_SECONDS} seconds{hint}, got {value!r}"
     )
 
 

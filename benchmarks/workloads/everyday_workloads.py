@@ -164,7 +164,7 @@ def reshard_waiting_retries(site: Site) -> float:
 
 
 def send_mails_beside_hang(site: Site) -> float:
-    site.start_hang(40, 1)
+    site.start_hang(24, 1)
     generator = random.Random(0)  # noqa: S311
     for _ in range(20):
         time.sleep(generator.uniform(0.5, 1.5))  # Not in step with the timeouts.
@@ -173,7 +173,7 @@ def send_mails_beside_hang(site: Site) -> float:
 
 
 def send_mailing_beside_hang(site: Site) -> float:
-    site.start_hang(40, 1)
+    site.start_hang(24, 1)
     return send_mailing(site)
 
 

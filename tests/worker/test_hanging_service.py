@@ -83,10 +83,11 @@ def hang(number):
     request(number)
 """
 FIXED_RESTS = """
+import types
 from groupqueue.worker.dispatch import shard_rotation
 
-retry_share.MIN_HANGS = 5
-retry_share.LONG_REST_SECONDS = 3600
+NOW = time.monotonic()
+retry_share.time = types.SimpleNamespace(monotonic=lambda: NOW)
 shard_rotation.BUSY_POLL_SECONDS = 0.1  # Every shard is polled after even the shortest attempt.
 """
 ORDINARY_TASKS = """

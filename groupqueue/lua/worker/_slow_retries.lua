@@ -75,15 +75,14 @@ end
 --@include write_slow_record
 --@include try_read
 local HANG_MS = 1000
-local MIN_HANGS = 30
 
--- Return how long a concurrent group's retries rest after one has failed. This mirrors the rests of retry_share.py, but
--- counts the retries that wait for a slot instead of the attempts that have hung.
+-- Return how long a concurrent group's retries rest after one has failed. This mirrors the rest of a single thread in
+-- retry_share.py. After a hang, each retry that waits for a slot is assumed to have wasted as much time.
 local function get_slot_rest_ms(shard, parent, record)
   local attempt_ms = math.max(0, shard.now_ms - record.since_ms)
+  if attempt_ms < HANG_MS then return attempt_ms end
   local waiting = try_read("ZCARD", shard.prefix .. ":retries:/" .. parent) or 0
-  if attempt_ms >= HANG_MS and waiting >= MIN_HANGS then return MAX_SLOT_REST_MS end
-  return math.min(attempt_ms, MAX_SLOT_REST_MS)
+  return math.min((1 + waiting) * attempt_ms, MAX_SLOT_REST_MS)
 end
 
 local function record_slow_failure(shard, settlement)

@@ -451,7 +451,7 @@ class Dispatcher:
                 if client.is_ready(now)
             )
             if not may_have_other_work:
-                share.end_rests()
+                share.end_rest()
         if client := share.find_next_shard(self.clients):
             client.next_due = POLL_NOW
 

@@ -10,12 +10,12 @@ A retry is held back only in proportion to the time that failures have wasted:
 1. A call needs turns once its failed attempts have taken a second in total.
 2. Retries may use half of the threads. Successes enlarge that share until it has no limit, and a
    slow failure resets it.
-3. An attempt that alone takes a second to fail has *hung*. Until a retry succeeds, the share is
-   then a quarter of the threads, or more while half of them stay free.
-4. A single thread can't be shared, so a retry that fails leaves it to other work for as long as the
-   attempt took. The turn *rests* meanwhile, unless no other work is due.
-5. After many hangs without a successful retry, a turn rests for at least ten seconds, with any
-   number of threads.
+3. An attempt that alone takes a second to fail has *hung*. The share is then a quarter of the
+   threads, or more while half of them stay free.
+4. A single thread can't be shared, so after a failed retry its turn *rests* while other work is
+   due. That lasts as long as the attempt took. After a hang, it lasts as long as all hangs have
+   taken, up to ten seconds.
+5. Hangs are forgotten when a retry succeeds, or after a minute without one.
 """
 
 from __future__ import annotations
@@ -35,10 +35,9 @@ from groupqueue.worker.options import WorkerOptions
 
 # The time that a call may waste before it needs turns. An attempt that takes all of it has hung.
 HANG_SECONDS = 1.0
-# This many hung attempts, without a successful retry, start the long rests. A few calls that fail
-# several times don't reach it.
-MIN_HANGS = 30
+# Earlier hangs lengthen a rest up to this.
 LONG_REST_SECONDS = 10.0
+FORGET_HANGS_SECONDS = 60.0
 # Less than one, so that a service that answers now and then doesn't get every thread.
 THREADS_PER_SUCCESS = 0.5
 UNLIMITED_TURNS = MAX_LEASES_PER_CALL
@@ -69,10 +68,11 @@ class RetryShare:
         self._quarter = max(1, table.concurrency // 4)
         self._share: float = self._quarter  # This process may replace one that has hung.
         """The number of threads that retries may use even if other work is due."""
-        self._hangs = 0
-        """The number of attempts that have hung since a retry last succeeded."""
-        self._rests: list[float] = []
-        """For each resting turn, the monotonic time at which it's available again."""
+        self._hung_seconds = 0.0
+        """The time that recent hangs have wasted."""
+        self._last_hang_at = 0.0
+        self._rest_until = 0.0
+        """The monotonic time at which the current rest ends, or 0 if there is none."""
         self._waiting: dict[ShardClient, bool] = {}
         """The shards where retries wait, in the order of their turns. The value is False if the
         last fetch left a turn unused, for example because of a rate limit."""
@@ -94,7 +94,7 @@ class RetryShare:
     def offer_turns(self, client: ShardClient) -> int:
         """Return how many retries a fetch from a shard may claim."""
         if not self.is_active and not self._ended:
-            return 0 if self._rests else 1  # See `start_resting`.
+            return 0 if self.is_resting else 1  # See `start_resting`.
         turns = self._count_free_turns()
         if turns == UNLIMITED_TURNS:
             return turns
@@ -134,56 +134,53 @@ class RetryShare:
 
     @property
     def is_resting(self) -> bool:
-        """Whether a turn is being left to other work."""
-        return bool(self._rests)
+        """Whether the only thread is being left to other work."""
+        return bool(self._rest_until)
 
     def start_resting(self, options: WorkerOptions) -> None:
         """Let other work go first in a new process, which may replace one that timed out."""
         # If each process only lives for a few calls, this could starve the retries.
         has_limit = options.max_messages or options.max_seconds or options.max_messages_per_child
         if self._table.concurrency == 1 and not has_limit:
-            self._rests.append(time.monotonic() + LONG_REST_SECONDS)
+            self._rest_until = time.monotonic() + LONG_REST_SECONDS
 
-    def end_rests(self) -> None:
-        """Make the resting turns available, because no other work is due."""
-        self._rests.clear()
+    def end_rest(self) -> None:
+        """Make the turn available again, for example because no other work is due."""
+        self._rest_until = 0.0
 
     def _count_free_turns(self) -> int:
         table = self._table
         # Count first: a call's result is recorded before its lease finishes, so none is missed.
         retrying = sum(owned.used_turn and owned.state < FINISHED for owned in table.all())
         load = table.load
-        self._apply_results()
-        self.is_active = bool(retrying or self._rests or self._waiting)
+        while self._ended:
+            self._apply_result(self._ended.popleft())
+        if self._rest_until <= time.monotonic():
+            self.end_rest()
+        self.is_active = bool(retrying or self.is_resting or self._waiting)
+        if self.is_resting:
+            return 0
         share = int(self._share)
         if share > table.concurrency:
             return UNLIMITED_TURNS
-        turns = max(share - retrying, table.concurrency // 2 - load) - len(self._rests)
+        turns = max(share - retrying, table.concurrency // 2 - load)
         return min(max(0, turns), UNLIMITED_TURNS - 1)
 
-    def _apply_results(self) -> None:
-        while self._ended:
-            ended = self._ended.popleft()
-            if ended.has_failed:
-                self._apply_failure(ended)
-            else:
-                self._share = max(self._share + THREADS_PER_SUCCESS, self._half)
-                self._hangs = 0
-                self._rests.clear()
-        now = time.monotonic()
-        self._rests = [until for until in self._rests if until > now]
-
-    def _apply_failure(self, ended: _EndedCall) -> None:
-        has_hung = ended.seconds >= HANG_SECONDS
-        if has_hung:
-            self._hangs += 1
-        self._share = self._quarter if self._hangs else self._half
-        if not ended.used_turn:
+    def _apply_result(self, ended: _EndedCall) -> None:
+        if not ended.has_failed:
+            self._share = max(self._share + THREADS_PER_SUCCESS, self._half)
+            self._hung_seconds = 0.0
             return
-        if has_hung and self._hangs >= MIN_HANGS:
-            self._rests.append(ended.ended_at + max(ended.seconds, LONG_REST_SECONDS))
-        elif self._table.concurrency == 1:
-            self._rests.append(ended.ended_at + ended.seconds)
+        if ended.ended_at - self._last_hang_at > FORGET_HANGS_SECONDS:
+            self._hung_seconds = 0.0
+        rest_seconds = ended.seconds
+        if ended.seconds >= HANG_SECONDS:
+            self._last_hang_at = ended.ended_at
+            self._hung_seconds += ended.seconds
+            rest_seconds = max(rest_seconds, min(self._hung_seconds, LONG_REST_SECONDS))
+        self._share = self._quarter if self._hung_seconds else self._half
+        if ended.used_turn and self._table.concurrency == 1:
+            self._rest_until = ended.ended_at + rest_seconds
 
 
 def _is_slow_failure(call: HandlerCall, result: CallResult) -> bool:

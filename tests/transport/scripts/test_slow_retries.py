@@ -187,6 +187,7 @@ class Rest(NamedTuple):
         Rest(0.3, attempt_seconds=0.3),
         Rest(10, attempt_seconds=60),
         Rest(0.3, attempt_seconds=0.3, waiting_retries=30),
+        Rest(4, attempt_seconds=1, waiting_retries=3),
         Rest(10, attempt_seconds=1, waiting_retries=30),
         Rest(2.3, attempt_seconds=0.3, rate="1/s"),
         Rest(124, attempt_seconds=4, rate="1/m"),

@@ -110,53 +110,60 @@ def test_rest_ends_although_other_work_never_does(clock):
 
 
 @pytest.mark.parametrize(
-    ("threads", "hangs", "seconds", "rest_seconds"),
-    [
-        (1, 0, 0.5, 0.5),
-        (1, 20, 2, 2),
-        (4, 20, 2, 0),
-        (1, 30, 1, 10),
-        (4, 30, 1, 10),
-        (4, 30, 20, 20),
-        (1, 30, 0.5, 0.5),
-        (4, 30, 0.5, 0),
-    ],
+    ("hangs", "seconds", "rest_seconds"),
+    [(0, 0.5, 0.5), (0, 2, 2), (3, 2, 5), (30, 1, 10), (30, 20, 20), (30, 0.5, 0.5)],
 )
-def test_rest_depends_on_the_wasted_time(clock, threads, hangs, seconds, rest_seconds):
-    worker = create_busy_worker(threads)
+def test_single_thread_rests_in_proportion_to_the_wasted_time(clock, hangs, seconds, rest_seconds):
+    worker = LocalWorker()
     share = RetryShare(worker.table)
     fail_first_attempts(worker, share, hangs)
     end_retry(worker, share, fails=True, seconds=seconds)
 
     clock.now = 0.99 * rest_seconds
-    assert bool(share.offer_turns(worker.create_client())) == (not rest_seconds)
+    assert share.offer_turns(worker.create_client()) == 0
     clock.now = rest_seconds
     assert share.offer_turns(worker.create_client()) == 1
 
 
-def test_retries_get_half_of_the_threads_until_an_attempt_hangs():
-    worker = create_busy_worker(8)
+@pytest.mark.parametrize("ending", ["a success", "a quiet minute"])
+def test_earlier_hangs_are_forgotten(clock, ending):
+    worker = LocalWorker()
     share = RetryShare(worker.table)
-    turns = []
-    for seconds in (0.5, 1, 0.5):
-        end_retry(worker, share, fails=True, seconds=seconds)
-        turns.append(share.offer_turns(worker.create_client()))
+    fail_first_attempts(worker, share, 30)
+    if ending == "a success":
+        end_retry(worker, share, fails=False)
+    else:
+        clock.now = 61
+    end_retry(worker, share, fails=True, seconds=1)
 
-    assert turns == [4, 2, 2]
+    clock.now += 1
+    assert share.offer_turns(worker.create_client()) == 1
 
 
 @pytest.mark.usefixtures("clock")
-def test_one_success_ends_the_long_rests():
+@pytest.mark.parametrize("threads", [2, 4])
+def test_share_of_several_threads_never_falls_to_zero(threads):
+    worker = create_busy_worker(threads)
+    share = RetryShare(worker.table)
+    for _ in range(40):
+        end_retry(worker, share, fails=True)
+
+    assert share.offer_turns(worker.create_client()) == 1
+
+
+@pytest.mark.parametrize(
+    ("failure_seconds", "turns"), [([], 2), ([0.5], 4), ([0.5, 1], 2), ([1, 0.5], 2)]
+)
+def test_retries_get_half_of_the_threads_unless_an_attempt_has_hung(failure_seconds, turns):
     worker = create_busy_worker(8)
     share = RetryShare(worker.table)
-    fail_first_attempts(worker, share, 30)
-    end_retry(worker, share, fails=True)
-    assert share.offer_turns(worker.create_client()) == 1
+    share.is_active = True  # As if a retry were waiting.
+    for seconds in failure_seconds:
+        end_retry(worker, share, fails=True, seconds=seconds)
+    assert share.offer_turns(worker.create_client()) == turns
 
     end_retry(worker, share, fails=False)
     assert share.offer_turns(worker.create_client()) == 4
-    end_retry(worker, share, fails=True)
-    assert share.offer_turns(worker.create_client()) == 2
 
 
 def test_quick_failures_do_not_change_the_share():
