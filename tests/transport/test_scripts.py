@@ -180,7 +180,7 @@ CALLS: dict[str, tuple[ScriptCall[object], dict[str, object], Sequence[dict[str,
             "queue_rate": "1000 1",
             "group_rate": "6000000 4",
             "settlements": 7,
-            "mode": 1,
+            "turns": "all",
         },
         [
             {
