@@ -161,7 +161,7 @@ def test_late_thread_neither_reorders_nor_repeats(
         run_until_empty()
         with transaction.atomic():
             publish("t", 3, group="group")
-            savepoint = transaction.savepoint()
+            savepoint = transaction.get_connection().savepoint()
             publish("t", "rolled back", group="group")
             transaction.savepoint_rollback(savepoint)
 

@@ -256,6 +256,8 @@ async def test_address_mapping_of_a_sentinel_subclass_is_applied(
         assert await find_receiver(transport, split) is split.new
 
 
+# redis-py inspects `redis_connect_func` with a function that Python 3.14 deprecates.
+@pytest.mark.filterwarnings("ignore:'asyncio.iscoroutinefunction':DeprecationWarning:redis")
 async def test_sentinels_with_async_only_options_are_queried(
     split: Split, proxies: list[Proxy], queue_prefix: str
 ):
