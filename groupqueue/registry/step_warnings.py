@@ -35,7 +35,7 @@ _SHARED_NAME_EFFECTS = {
 }
 _SHARED_NAME_REMEDIES = {
     "group": "name the group after another value that its steps share",
-    "dedup_key": "make the whole key None in that case",
+    "dedup_key": "make the whole key None in both cases",
 }
 
 
@@ -89,8 +89,8 @@ def warn_about_order(
     if running and running.group == group and running.queue == queue:
         # The worker checks for waiting steps when the task returns; see worker/tasks/next_steps.py.
         running._first_enqueued_id = running._first_enqueued_id or envelope.id
-        # Neither a reminder nor a coalescing task's next run is the rest of the running step.
-        is_new_work = coalesces if running.name == name else bool(joins_at)
+        # Neither a reminder nor a coalescing task's run is the rest of the running step.
+        is_new_work = coalesces or (bool(joins_at) and running.name != name)
         # The step that waits may be this one, from an earlier attempt.
         may_be_duplicate = options and options.dedup_key and running.deliveries > 1
         if not (running._next_step or is_new_work or may_be_duplicate):

@@ -11,6 +11,7 @@ from django.db import transaction
 
 from groupqueue import apublish, handler, publish
 from groupqueue.core import calls
+from groupqueue.core.delivery import current_delivery
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.tasks import enqueue_many
 from groupqueue.testing import run_until_empty
@@ -164,6 +165,29 @@ def test_failed_check_does_not_fail_the_call(define: Define, caplog: Log, body: 
 
     assert peek.called
     assert jobs.calls == ["ship", "charge"]
+    assert not read_warnings(caplog)
+
+
+@pytest.mark.parametrize(("seconds_left", "warnings"), [(1, []), (60, WARNING)])
+def test_call_near_its_timeout_is_not_checked(
+    define: Define, caplog: Log, monkeypatch: pytest.MonkeyPatch, seconds_left: int, warnings: Any
+) -> None:
+    jobs = define_steps(define)
+    jobs.run_late = lambda: setattr(current_delivery.get().get_call(), "deadline", seconds_left)
+    monkeypatch.setattr(next_steps, "time", mock.Mock(**{"monotonic.return_value": 0.0}))
+    define_start(define, jobs, "jobs.charge.enqueue(); jobs.run_late()").enqueue()
+    jobs.ship.enqueue()
+
+    assert not run_queues()
+    assert read_warnings(caplog) == warnings
+
+
+def test_coalescing_call_is_not_behind_its_own_waiting_one(define: Define, caplog: Log) -> None:
+    jobs = define_steps(define, {"coalesce": True})
+    define_start(define, jobs, BODIES["task"]).enqueue()
+    jobs.charge.enqueue(1)
+
+    assert not run_queues()
     assert not read_warnings(caplog)
 
 

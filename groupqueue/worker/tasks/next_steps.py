@@ -37,7 +37,8 @@ _check_times: defaultdict[str, deque[float]] = defaultdict(partial(deque, maxlen
 def warn_if_steps_wait(delivery: Delivery) -> None:
     """Check a successful call that has a `_next_step`, unless its task has used up its checks."""
     is_ordered = not delivery.lease.lane
-    if not (is_ordered and _take_check(delivery.name) and _has_waiting_step(delivery)):
+    may_check = is_ordered and _has_time(delivery) and _take_check(delivery.name)
+    if not (may_check and _has_waiting_step(delivery)):
         return
     if delivery._next_step == delivery.name:
         log_once(
@@ -57,6 +58,12 @@ def warn_if_steps_wait(delivery: Delivery) -> None:
             delivery.name,
             extra={"action": "task_joins_own_group"},
         )
+
+
+def _has_time(delivery: Delivery) -> bool:
+    """Return whether the call is so far from its timeout that a slow check can't cause one."""
+    call = delivery.get_call() if delivery.get_call else None
+    return not call or call.deadline - time.monotonic() > 4 * TIMEOUT_SECONDS
 
 
 def _take_check(name: str) -> bool:

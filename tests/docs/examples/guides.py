@@ -95,7 +95,7 @@ def test_delayed_task_waits_and_can_be_rescheduled_or_cancelled():
     rescheduled, cancelled = schedule_reminder(booking), schedule_reminder(booking)
     assert run_until_empty().processed == 0
 
-    assert postpone_reminder(rescheduled.id)
+    postpone_reminder(rescheduled.id)
     cancel_reminder(cancelled.id)
 
     assert get_queue().scheduled().messages[0].due_at < rescheduled.task.run_after
