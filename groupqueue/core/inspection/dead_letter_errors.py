@@ -105,7 +105,8 @@ def summarize_dead_letters(
     if joins_followers:
         joined = {letter.entry for letter in find_followers(matches, followers)}
         matches = [letter for letter in matches if letter.entry not in joined]
-    if joins_followers and scan.has_more:
+    are_causes_gone = scan.has_gap and len(followers) == len(scan.letters)  # The scan has looked.
+    if joins_followers and scan.has_more and not are_causes_gone:
         unlisted = sum(map(_is_follower, matches))
         matches = [letter for letter in matches if not _is_follower(letter)]
     matches.sort(key=attrgetter("died_at"), reverse=True)

@@ -26,7 +26,9 @@ MAX_SCANNED = 2000
 MIN_SCANNED_PER_SHARD = 500
 MAX_CALLS = 32  # For each shard. A call reads about 0.5 MB at most.
 PROBE_SIZE = 30
-MAX_PROBES = 32  # Enough to bisect a month to the millisecond.
+MAX_PROBES = 44  # Enough for the short steps, and then to bisect a month to the millisecond.
+SHORT_STEPS = 12
+STEP_GROWTH = 1.3
 
 
 class Scan(NamedTuple):
@@ -91,7 +93,8 @@ def _scan_newest(prefix: str, codec: Codec, limit: int) -> Flow[Scan]:
     for _ in range(MAX_CALLS):
         if len(letters) == limit == wanted and (waiting := _find_without_cause(letters)):
             wanted += limit
-            if total > wanted and _are_followers(letters[-PROBE_SIZE:]):
+            is_in_run = len(waiting) >= limit // 10 and _are_followers(letters[-PROBE_SIZE:])
+            if total > wanted and is_in_run:
                 start = yield from _skip_followers(prefix, codec, newest, waiting)
                 has_gap = start != newest
                 newest = start
@@ -115,7 +118,7 @@ def _find_without_cause(letters: Sequence[DeadLetter]) -> list[DeadLetter]:
 
 def _are_followers(letters: Sequence[DeadLetter]) -> bool:
     """Return whether so few of these failed themselves that they may be unrelated to the rest."""
-    return sum(not get_cause_id(letter) for letter in letters) <= len(letters) // 10
+    return sum(not get_cause_id(letter) for letter in letters) <= len(letters) // 4
 
 
 def _skip_followers(
@@ -125,6 +128,7 @@ def _skip_followers(
 
     In a large incident, thousands of groups fail before workers set aside their later steps. The
     stream then has a run of failures and a run of followers, so bisect it by time for the boundary.
+    The first steps are short, because a long one could land among an earlier incident's followers.
     """
     # A cause failed after both of these times. Either may be too late, because an id has the time
     # of another clock, and a message that was restored from the database has a new publish time.
@@ -132,10 +136,13 @@ def _skip_followers(
     published_at = min(letter.message.published_at for letter in followers)
     low_ms = min(created_ms, round(published_at.timestamp() * 1000))
     high_ms, _sequence = entry_sort_key(newest.lstrip("("))
-    for _ in range(MAX_PROBES):
+    step_ms = 1 + (entry_sort_key(followers[0].entry)[0] - high_ms) / 2
+    for number in range(MAX_PROBES):
         if low_ms > high_ms:
             break
         middle_ms = (low_ms + high_ms) // 2
+        if number < SHORT_STEPS:
+            middle_ms = max(middle_ms, high_ms - round(step_ms * STEP_GROWTH**number))
         page: DeadLetterPage = yield calls.dead_letters.letters(
             prefix,
             str(middle_ms),
