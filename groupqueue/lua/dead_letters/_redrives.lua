@@ -5,7 +5,8 @@
 --
 -- `redriven:<id>` is "<number of redrives> <time of the first dead-lettering in ms> <order>". A message that was
 -- redriven to the tail has given up its order, and earlier releases stored none. While a message is a dead letter, its
--- entry has that value instead. So a failure with neither an entry nor the key was deleted.
+-- entry has that value instead. The key is also deleted if the message expires or is cancelled while it waits. So a
+-- failure with neither an entry nor the key hasn't run again.
 
 --@define parse_redriven
 -- Return the three numbers in a value of `redriven:<id>`. Those that it lacks are nil.
@@ -25,6 +26,16 @@ local function save_redriven(shard, id, count, first_ms, order)
   local value = format_int(count) .. " " .. format_int(first_ms)
   if order then value = value .. " " .. format_int(order) end
   redis.call("SET", shard.prefix .. ":redriven:" .. id, value, "EX", REDRIVEN_TTL_SECONDS)
+end
+
+--@define forget_redrives
+-- Delete `redriven:<id>` for some messages that won't run, given their elements or ids.
+local function forget_redrives(shard, elements)
+  local keys = {}
+  for index, element in ipairs(elements) do
+    keys[index] = shard.prefix .. ":redriven:" .. string.sub(element, 1, ID_LENGTH)
+  end
+  if #keys > 0 then redis.call("DEL", unpack(keys)) end
 end
 
 --@define get_order

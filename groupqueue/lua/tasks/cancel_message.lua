@@ -43,6 +43,7 @@
 --@include record_changes
 --@include journal_finished
 --@include record_removed
+--@include forget_redrives
 --@include unpack_kept
 --@include create_task_record
 --@include read_task_record
@@ -220,6 +221,7 @@ end
 -- The last steps for any message that was stored in the shard.
 local function finish_removal(dedup_key)
   delete_scheduled(shard, { id })
+  forget_redrives(shard, { id })
   if dedup_key then redis.call("DEL", dedup_key) end
   increment_stat(shard, "cancelled", 1)
   record_changes(shard, CHANGE_FINISHED, { id })

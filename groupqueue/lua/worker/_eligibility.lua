@@ -75,6 +75,7 @@ end
 --@include record_changes
 --@include record_expired_streak
 --@include record_expired_error
+--@include forget_redrives
 --@include is_cancelled
 --@include drop_cancelled
 local DROP_CHUNK_SIZE = 100
@@ -102,6 +103,7 @@ local function drop_expired(shard, group, tier)
   -- Add the messages to the history, and to a durable queue's journal so that they aren't restored.
   record_removed(shard, group, elements, "expired")
   record_changes(shard, CHANGE_FINISHED, elements)
+  forget_redrives(shard, elements)
   shard.drop_budget = shard.drop_budget - dropped
   record_expired_streak(shard, group, elements[1])
   local last_error = record_expired_error(shard, group, elements[1])
