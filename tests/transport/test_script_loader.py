@@ -15,7 +15,7 @@ from groupqueue.core.inspection.worker_status import HEARTBEAT_TIMEOUT_SECONDS
 from groupqueue.core.messages import HEADER_LENGTH, ID_LENGTH, TIMESTAMP_LENGTH
 from groupqueue.reports.problems.reading import SUCCESS_MINUTES
 from groupqueue.transport import scripts
-from groupqueue.worker.dispatch.retry_share import UNLIMITED_TURNS
+from groupqueue.worker.dispatch.retry_share import LONG_REST_SECONDS, UNLIMITED_TURNS
 from tests.transport import lua_files
 
 SCRIPT = "-- FLAGS\n--@include a\n"
@@ -67,6 +67,7 @@ def test_constants_match_their_python_counterparts():
         "FORGOTTEN_TTL_MS": 60_000,
         "SLOW_TTL_SECONDS": "86400",
         "UNLIMITED_TURNS": UNLIMITED_TURNS,
+        "MAX_SLOT_REST_MS": LONG_REST_SECONDS * 1000,
         "STREAK_TTL_SECONDS": str(SUCCESS_MINUTES * 60),
         "ID_LENGTH": ID_LENGTH,
         "PUBLISHED_START": ID_LENGTH + 1,
