@@ -18,11 +18,12 @@ from groupqueue.core.inspection.dead_letters import DeadLetter, DeadLetterFilter
 from groupqueue.core.inspection.inactive_message_finder import Query, look_up
 from groupqueue.core.inspection.message_status import read_statuses
 from groupqueue.core.inspection.stored_messages import StoredMessage
-from groupqueue.core.operations.dead_steps import DeadSteps
+from groupqueue.core.operations.dead_steps import MAX_CHECKED, DeadSteps
 from groupqueue.exceptions import GroupQueueError, InvalidArgument
 from groupqueue.handlers import get_handler
 from groupqueue.queues import Queue
 from groupqueue.queues.unsent_messages import try_to_send
+from groupqueue.reports import later_steps
 from groupqueue.reports.message_details import MessageDetails, find_message
 from groupqueue.reports.message_details.base import has_expired
 
@@ -72,8 +73,19 @@ def run_again(
             "Its dead letter remains. Once the new call has succeeded, delete it with `drop %s`, so"
             " that the task isn't repeated."
         )
-        result = result.with_warning(warning % letter.entry)
+        sentences = (warning % letter.entry, _advise_on_followers(context.queue, letter))
+        result = result.with_warning(" ".join(filter(None, sentences)))
     return context.record(result, message_id, count=1, groups=[details.group])
+
+
+def _advise_on_followers(queue: Queue, letter: DeadLetter) -> str:
+    selection = DeadLetterFilter(entries=[letter.entry])
+    with suppress(GroupQueueError):  # The new call will run, so the action has succeeded.
+        steps = later_steps.read_steps(queue, selection, max_scanned=MAX_CHECKED, only_waiting=True)
+        if followers := steps.find_waiting():
+            text = _("Then redrive the steps that were set aside behind it, with `%s`.")
+            return text % later_steps.format_redrive(queue, followers)
+    return ""
 
 
 def _replace(queue: Queue, letter: DeadLetter, enqueue: Callable[[], str]) -> str:

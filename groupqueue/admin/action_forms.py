@@ -27,7 +27,7 @@ from groupqueue.admin.filter_params import parse_cutoff, parse_dead_letter_filte
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.operations.bulk_jobs import JobKind
-from groupqueue.core.operations.dead_steps import DeadSteps, describe_orphans
+from groupqueue.core.operations.dead_steps import MAX_CHECKED, DeadSteps, describe_orphans
 from groupqueue.core.operations.redrive_guard import is_explicit
 from groupqueue.exceptions import InvalidArgument
 from groupqueue.queues import Queue
@@ -43,8 +43,6 @@ from groupqueue.reports.message_details import MessageDetails, find_message
 
 MAX_INTEGER_DIGITS = 18
 MAX_LOOKUP_CALLS = 30
-MAX_CHECKED = 20_000
-"""How many dead letters a request reads before it redrives or deletes some."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,20 +151,24 @@ class AdminAction(NamedTuple):
 
 
 def warn_about_drop(steps: DeadSteps) -> str:
-    """Say how many later steps a deletion frees, and how to delete them too."""
+    """Say how many later steps a deletion frees, and what to do with them."""
     freed = steps.find_waiting()
     if not freed:
         return ""
+    choice = _(
+        "If those were run again or done in another way, redrive the later steps. Otherwise, delete"
+        " them too."
+    )
     if len({ref.group for ref in freed}) == 1 and steps.is_complete:
-        advice = _("To delete the later steps too, filter Dead letters by that group.")
-    elif len(freed) == steps.other_set_aside and steps.is_complete:
-        advice = _("To delete the later steps too, filter Dead letters by the reason “group”.")
+        advice = _("To find them, filter Dead letters by that group.")
+    elif steps.are_all_set_aside(freed):
+        advice = _("To find them, filter Dead letters by the reason “group”.")
     else:
         advice = _(
-            "To delete the later steps too, filter Dead letters by each of their groups. If there"
-            " are many, use the command “group_queues drop” instead, which lists them."
+            "To find them, filter Dead letters by each of their groups. If there are many, use the"
+            " command “group_queues drop” instead, which lists them."
         )
-    return f"{later_steps.warn_about_freed(freed, is_exact=steps.is_complete)} {advice}"
+    return f"{later_steps.warn_about_freed(freed, is_exact=steps.is_complete)} {choice} {advice}"
 
 
 def _outdated_form() -> InvalidArgument:
@@ -237,7 +239,11 @@ def _job_action(kind: JobKind) -> AdminAction:
 def _warn_about_job(queue: Queue, kind: JobKind, selection: DeadLetterFilter) -> str:
     """Return the warning for a redrive or deletion, which its page may have missed."""
     steps = later_steps.read_steps(
-        queue, selection, max_scanned=MAX_CHECKED, only_passing=kind == "redrive"
+        queue,
+        selection,
+        max_scanned=MAX_CHECKED,
+        only_passing=kind == "redrive",
+        only_waiting=kind == "drop",
     )
     if kind == "drop":
         return warn_about_drop(steps)

@@ -10,6 +10,8 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from groupqueue import conf
+from groupqueue.common.command_lines import format_command_line
+from groupqueue.common.manage_command import quote_argument
 from groupqueue.core.inspection.dead_letter_reader import DeadLetterRef
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.operations.dead_steps import DeadSteps, read_dead_steps
@@ -23,12 +25,18 @@ def read_steps(
     *,
     max_scanned: float = math.inf,
     only_passing: bool = False,
+    only_waiting: bool = False,
 ) -> DeadSteps:
     """Read the steps among the dead letters; see `read_dead_steps`."""
     codec = conf.get_config(queue.name).codec
     return queue.run(
         read_dead_steps(
-            queue.shards, codec, selection, max_scanned=max_scanned, only_passing=only_passing
+            queue.shards,
+            codec,
+            selection,
+            max_scanned=max_scanned,
+            only_passing=only_passing,
+            only_waiting=only_waiting,
         )
     )
 
@@ -36,7 +44,7 @@ def read_steps(
 def find_orphans(
     queue: Queue, steps: DeadSteps, *, is_explicit: bool = False
 ) -> list[DeadLetterRef]:
-    """Return the steps that a redrive runs although their failure was deleted."""
+    """Return the steps that a redrive runs although their failure may not have run."""
     candidates = steps.find_without_cause()
     if not candidates:  # On a page, even a flow without calls takes a connection.
         return []
@@ -93,6 +101,23 @@ def warn_about_freed(freed: Sequence[DeadLetterRef], *, is_exact: bool) -> str:
         len(freed),
     )
     return _fill(text, freed, is_exact=is_exact)
+
+
+def describe_unchecked() -> str:
+    """Say that a deletion may free steps that its check didn't reach."""
+    return _(
+        "Not all dead letters were checked for later steps. If there are any, a redrive will run"
+        " them without the deleted ones."
+    )
+
+
+def format_redrive(queue: Queue, followers: Sequence[DeadLetterRef]) -> str:
+    """Return a command that redrives some followers, unless another step holds them back."""
+    group, *others = {ref.group for ref in followers}
+    command = "redrive --reason group"
+    if not others and group.isprintable():
+        command += f" --group={quote_argument(group)}"
+    return format_command_line(queue.name, command)
 
 
 def _fill(text: str, refs: Sequence[DeadLetterRef], *, is_exact: bool = True) -> str:

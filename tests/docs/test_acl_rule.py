@@ -140,6 +140,7 @@ def _run_operator_scripts(transport: RedisTransport) -> None:
     transport.perform(calls.history.read_history(prefix, 1, until_us=1, text=b"", max_bytes=1))
     transport.perform(calls.history.read_bodies(prefix, ["0" * 32]))
     transport.perform(calls.dead_letters.were_redriven(prefix, ["0" * 32]))
+    transport.perform(calls.dead_letters.find_steps(prefix, "+", ["a"], newest_first=True))
     transport.perform(calls.inspection.late(prefix, 0))
     transport.perform(calls.inspection.sample(prefix, 20))
     transport.perform(calls.history.open_receipts(prefix, [("d", "0" * 32)]))

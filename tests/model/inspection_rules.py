@@ -22,7 +22,7 @@ INSPECTIONS = (
     *("peek", "explain", "message_status", "list_scheduled", "letters", "audit_log", "jobs"),
     *("held", "survey", "inspect", "integrity", "repair", "errors", "trend", "find", "rank"),
     *("scan_ids", "scan_messages", "lookup", "sample", "running", "late", "leased", "expired"),
-    "were_redriven",
+    *("were_redriven", "find_steps"),
 )
 
 
@@ -211,6 +211,16 @@ class InspectionRules(BaseRules):
                 ids += [to_text(entry) for entry, _ in rows]
                 assert has_more or len(ids) == total
             assert ids == (entries[::-1] if newest_first else entries)
+
+    def _check_find_steps(self, name: str, _: int) -> None:
+        expected = [letter.entry for letter in self.model.dead if letter.group == name]
+        found, first, has_more = list[str](), "-", True
+        while has_more:
+            call = calls.dead_letters.find_steps(self.prefix, first, [name], newest_first=False)
+            _searched, last, has_more, rows = self.transport.perform(call)
+            found += [to_text(entry) for entry, _ in rows]
+            first = f"({to_text(last)}"
+        assert found == expected
 
     def _check_were_redriven(self, name: str, _: int) -> None:
         group = self.model.groups.get(name)

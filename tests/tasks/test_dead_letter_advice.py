@@ -19,11 +19,12 @@ from groupqueue.core import calls
 from groupqueue.core.inspection import recent_dead_letters
 from groupqueue.management.subcommands import operator_actions
 from groupqueue.reports import outbox_rows
+from groupqueue.transport.redis import RedisTransport
 from support.servers import wait_for_next_ms
 from tests.admin.conftest import admin_url, get_page
 from tests.admin.html_parser import Form, Page
 from tests.durable.conftest import relay
-from tests.management.conftest import run_cli
+from tests.management.conftest import Terminal, run_cli
 from tests.markdown import DOCS, blocks
 from tests.tasks.conftest import Define
 from tests.tasks.operated_shop import SOURCE, Shop, answer, pass_two_hours
@@ -32,7 +33,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 STEPS = ["charge", "pack", "ship"]
 CHARGE = "tests.jobs.charge"
-DELETED = "deleted instead of redriven"
+DELETED = "failed step may not have run"
 one_and_three_shards = pytest.mark.parametrize("shop", [1, 3], indirect=True)
 
 
@@ -80,10 +81,41 @@ def follow_recipe(option: str, step: str = "charge") -> str:
     return "".join(run_cli(*command).stderr for command in read_recipe(option, step))
 
 
-def follow_deletion(output: str, group: str = "") -> None:
-    [command] = re.findall(r"group_queues (drop [^`]*)`", output)
-    result = run_cli(*shlex.split(command.replace("GROUP", group)), "--yes")
-    assert (result.code, result.stderr) == (0, "")
+def follow_deletion(output: str) -> None:
+    commands = re.findall(r"group_queues (drop [^`]*)`", output)
+    assert commands
+    for command in commands:
+        result = run_cli(*shlex.split(command), "--yes")
+        assert (result.code, result.stderr) == (0, "")
+
+
+def limit_checks(monkeypatch: pytest.MonkeyPatch, limit: int) -> None:
+    """Make the checks before an action read two dead letters per call, until they pass `limit`."""
+    monkeypatch.setattr(calls.dead_letters, "MAX_SEARCHED_PER_CALL", 2)
+    monkeypatch.setattr("groupqueue.core.inspection.dead_letter_reader.DEAD_LETTERS_PER_CALL", 2)
+    for module in ("admin.action_forms", "admin.pages.dead_letters"):
+        monkeypatch.setattr(f"groupqueue.{module}.MAX_CHECKED", limit)
+    monkeypatch.setattr(operator_actions, "MAX_CHECKED", limit)
+
+
+def record_calls(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Return a list that gets the name of each script that is called from now on."""
+    scripts: list[str] = []
+    evaluate = RedisTransport._evaluate
+
+    def record(transport: RedisTransport, call: calls.ScriptCall[object]) -> object:
+        scripts.append(call.script)
+        return evaluate(transport, call)
+
+    monkeypatch.setattr(RedisTransport, "_evaluate", record)
+    return scripts
+
+
+def fail_single_steps(shop: Shop, count: int) -> None:
+    """Dead-letter tasks that are each alone in a named group."""
+    for number in range(100, 100 + count):
+        shop.jobs.ship.enqueue(number)
+    shop.work("ship")
 
 
 def limit_scans(monkeypatch: pytest.MonkeyPatch, limit: int) -> None:
@@ -153,7 +185,7 @@ def test_failure_during_the_check_does_not_count_as_deleted(
 
     monkeypatch.setattr(calls.dead_letters, "were_redriven", fail_first)
 
-    assert run_cli(*followers, "--background").stderr == ""
+    assert DELETED not in run_cli(*followers).stderr
     assert len(get_entries()) == 3
 
 
@@ -225,16 +257,158 @@ def test_drop_says_how_to_delete_the_steps_that_it_frees(
     assert work(shop) == dict.fromkeys((*kept, 5), STEPS)
 
 
-def test_drop_advises_a_command_for_each_group_if_there_are_too_many_entries(
+def test_drop_advises_several_commands_if_there_are_too_many_entries(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(operator_actions, "MAX_LISTED_ENTRIES", 1)
+    monkeypatch.setattr(operator_actions, "MAX_LISTED_ENTRIES", 3)
     fail_orders(shop, 1, 2)
+    charges = get_entries(topic=CHARGE)
+    fail_orders(shop, 3)
 
-    result = run_cli("drop", "--topic", CHARGE, "--group", "order-1", "--yes")
+    result = run_cli("drop", *charges, "--yes")
 
-    follow_deletion(result.stderr, "order-1")
-    assert (follow_recipe("--all"), work(shop)) == ("", {2: STEPS})
+    assert result.stderr.count("group_queues drop") == 2
+    follow_deletion(result.stderr)
+    assert (follow_recipe("--all"), work(shop)) == ("", {3: STEPS})
+
+
+def test_advice_after_running_an_expired_charge_again_ships_the_order(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    charge = shop.jobs.charge.using(expires_in=3600).enqueue(1)
+    shop.jobs.ship.enqueue(1)
+    fail_orders(shop, 2)
+    pass_two_hours(monkeypatch)
+
+    advice = run_cli("run-again", charge.id, "--yes").stderr
+    assert work(shop) == {1: ["charge"]}
+    assert "If those were run again" in shop.form("drop", "message", id=charge.id).text
+    [deletion] = re.findall(r"`(drop [^`]*)`", advice)
+    [redrive] = re.findall(r"group_queues (redrive [^`]*)`", advice)
+    warning = run_cli(*shlex.split(deletion), "--yes").stderr
+
+    assert re.search(f"If those were run again.*{redrive}`. Otherwise, delete", warning)
+    assert run_cli(*shlex.split(redrive)).code == 0
+    assert work(shop) == {1: ["ship"]}
+
+
+def test_run_again_advises_no_redrive_without_later_steps(shop: Shop) -> None:
+    charge = shop.jobs.charge.enqueue(1)
+    fail_orders(shop, 2)
+
+    assert "redrive" not in run_cli("run-again", charge.id, "--yes").stderr
+
+
+def test_advice_is_conditional_if_the_record_of_a_redrive_is_lost(shop: Shop) -> None:
+    [charge] = fail_orders(shop, 1)
+    run_cli("redrive", "--topic", CHARGE)
+    assert work(shop) == {1: ["charge"]}
+    assert shop.helper.client.delete(f"{get_queue().prefix}:redriven:{charge.id}")
+    fail_orders(shop, 2)
+
+    advice = run_cli("redrive", "--topic", CHARGE).stdout
+
+    assert "or there is no record that it ran. If it never ran, delete" in advice
+
+
+def test_only_the_deletion_of_a_middle_step_warns(shop: Shop) -> None:
+    fail_orders(shop, 1)
+
+    assert "frees 1" in run_cli("drop", "--topic", "tests.jobs.pack", "--yes").stderr
+    assert (follow_recipe("--all"), work(shop)) == ("", {1: ["charge", "ship"]})
+    assert "Only a middle step was deleted" in (DOCS / "reference/admin.md").read_text()
+
+
+def test_recipe_names_the_reasons_that_it_omits() -> None:
+    text = (DOCS / "operations/dead-letters.md").read_text()
+
+    assert all(f"`{reason}`" in text for reason in ("timeout", "poison", "rejected", "retry_for"))
+
+
+@pytest.mark.parametrize("options", [(), ("--to-tail",)])
+def test_drop_finds_the_steps_behind_a_charge_that_failed_twice(
+    shop: Shop, options: tuple[str, ...]
+) -> None:
+    fail_orders(shop, 1)
+    wait_for_next_ms(shop.helper.client)
+    run_cli("redrive", "--topic", CHARGE, *options)
+    shop.work("charge")
+
+    assert "frees 2" in run_cli("drop", *get_entries(topic=CHARGE), "--yes").stderr
+
+
+def test_checks_are_bounded_and_leave_other_groups_to_redis(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fail_orders(shop, 1)
+    fail_single_steps(shop, 20)
+    [charge] = get_entries(topic=CHARGE)
+    newest, *_ = get_entries()
+    limit_checks(monkeypatch, 5)
+    scripts = record_calls(monkeypatch)
+
+    def count_reads(*arguments: str) -> tuple[int, int, str]:
+        scripts.clear()
+        result = run_cli(*arguments)
+        return scripts.count("letters"), scripts.count("find_steps"), result.stderr
+
+    letters, searches, warning = count_reads("drop", charge, "--yes")
+    assert (letters <= 3, searches, "frees at least 2" in warning) == (True, 3, True)
+    letters, searches, warning = count_reads("drop", newest, "--yes")
+    assert (letters <= 3, searches <= 3, warning) == (True, True, "")
+    letters, searches, warning = count_reads("redrive", "--topic", CHARGE, "--background")
+    assert (letters <= 1, searches, warning) == (True, 0, "")
+    letters, searches, warning = count_reads("drop", "--topic", CHARGE, "--background", "--yes")
+    assert (letters <= 1, searches, warning) == (True, 3, "")
+    entries = get_entries(group="order-100")
+    scripts.clear()
+    form = get_selection_form(shop, "drop", entries)
+    shop.client.post(form.action, form.fields)
+    assert (scripts.count("letters") <= 5, scripts.count("find_steps")) == (True, 6)
+
+
+@pytest.mark.parametrize("has_new_failure", [False, True])
+def test_drop_only_repeats_the_check_of_its_prompt_after_a_change(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, *, has_new_failure: bool
+) -> None:
+    fail_orders(shop, 1)
+    read_line = Terminal.readline
+
+    def reply(terminal: Terminal, *args: Any) -> str:
+        if has_new_failure:
+            fail_orders(shop, 2)
+        return read_line(terminal, *args)
+
+    monkeypatch.setattr(Terminal, "readline", reply)
+    scripts = record_calls(monkeypatch)
+
+    assert answer(monkeypatch, "y\n", "drop", "--topic", CHARGE).count("frees 2") == 2
+    assert scripts.count("find_steps") == 1 + has_new_failure
+
+
+def test_deletion_says_if_its_check_is_incomplete(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop.jobs.reindex.enqueue(1)
+    [view] = get_queue().groups().groups
+    get_queue().skip(view.group, get_queue().peek(view.group).messages[0].id)
+    fail_single_steps(shop, 8)
+
+    def says_unchecked(**criteria: str) -> list[bool]:
+        entries = get_entries(**criteria)
+        texts = (
+            shop.form("drop", "dead", **criteria).text,
+            get_selection_form(shop, "drop", entries).text,
+            answer(monkeypatch, "n\n", "drop", *entries),
+        )
+        return ["Not all dead letters were checked" in text for text in texts]
+
+    limit_scans(monkeypatch, 2)
+    assert says_unchecked(group="order-100") == [False] * 3
+    limit_checks(monkeypatch, 2)
+    assert says_unchecked(group="order-100") == [True] * 3
+    assert says_unchecked(topic="tests.jobs.reindex") == [False] * 3
+    assert "Not all" not in shop.form("drop", "dead", start="0").text
 
 
 def test_prompt_and_dialogs_count_the_steps_that_a_deletion_frees(
@@ -305,7 +479,9 @@ def test_recipe_says_that_retention_has_deleted_a_failure(
     if options is None:
         assert (warning, work(shop)) == ("", {2: STEPS})
     else:
-        assert f"{DELETED}: 2" in warning
+        # A job's note is cut short in this list.
+        output = run_cli("jobs").stdout if options else warning
+        assert f"{DELETED}: 2, such as in group order-1" in output
         assert work(shop) == {1: ["pack", "ship"], 2: STEPS}
 
 
@@ -325,7 +501,7 @@ def test_action_refuses_if_its_page_lacked_the_warning(
         form = shop.form(action, "dead", **criteria)
     else:
         with monkeypatch.context() as patch:
-            patch.setattr("groupqueue.admin.pages.dead_letters.MAX_CHECKED", 2)
+            patch.setattr("groupqueue.admin.pages.dead_letters.MAX_CHECKED", -1)
             form = get_selection_form(shop, action, get_entries(**criteria))
     assert warning not in form.text
 
@@ -346,9 +522,7 @@ def test_job_says_that_a_failure_was_deleted_if_the_admin_could_not_check(
     fail_orders(shop, 1, 2, 3)
     get_queue().drop(DeadLetterFilter(topic=CHARGE, group="order-1"))
     limit_scans(monkeypatch, 1)
-    monkeypatch.setattr("groupqueue.core.inspection.dead_letter_reader.DEAD_LETTERS_PER_CALL", 2)
-    for module in ("action_forms", "pages.dead_letters"):
-        monkeypatch.setattr(f"groupqueue.admin.{module}.MAX_CHECKED", 2)
+    limit_checks(monkeypatch, 2)
     form = shop.form("redrive", "dead", reason="group")
 
     assert "the next page says so" in form.text

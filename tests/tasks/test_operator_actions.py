@@ -109,7 +109,7 @@ def test_deleting_a_failure_frees_its_followers(open_shop: Any) -> None:
     get_queue().drop(DeadLetterFilter(topic="tests.jobs.charge"))
 
     assert "Nothing was redriven" in shop.submit(outdated)
-    assert "deleted instead of redriven: 2" in run_cli("redrive", "--all").stderr
+    assert "failed step may not have run: 2" in run_cli("redrive", "--all").stderr
     assert shop.work() == ["pack", "ship"]
 
 

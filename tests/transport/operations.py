@@ -290,6 +290,9 @@ OPERATIONS: dict[str, Prepare] = {
     ),
     "peek": _script_call(lambda prefix: calls.inspection.peek(prefix, "group", 0, 20, len)),
     "letters": _letters,
+    "find_steps": _script_call(
+        lambda prefix: calls.dead_letters.find_steps(prefix, "+", ["group"], newest_first=True)
+    ),
     "were_redriven": _script_call(
         lambda prefix: calls.dead_letters.were_redriven(prefix, ["0" * 32])
     ),

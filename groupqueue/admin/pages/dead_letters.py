@@ -15,7 +15,7 @@ from groupqueue import conf
 from groupqueue.actions.base import ActionContext
 from groupqueue.actions.bulk import record_export
 from groupqueue.admin import formatting, payload_display
-from groupqueue.admin.action_forms import MAX_CHECKED, warn_about_drop
+from groupqueue.admin.action_forms import warn_about_drop
 from groupqueue.admin.components import (
     Block,
     Button,
@@ -44,7 +44,12 @@ from groupqueue.core.inspection.dead_letters import (
     DeadLetterFilter,
     get_order,
 )
-from groupqueue.core.operations.dead_steps import DeadSteps, describe_orphans, sample_dead_steps
+from groupqueue.core.operations.dead_steps import (
+    MAX_CHECKED,
+    DeadSteps,
+    describe_orphans,
+    sample_dead_steps,
+)
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
 from groupqueue.reports import later_steps
@@ -92,7 +97,9 @@ def get_blocks(context: PageContext) -> list[Block]:
         if scan.total > MAX_CHECKED and any(letter.reason == "group" for letter in scan.letters):
             text = _("If a step's failure was deleted, it runs anyway, and the next page says so.")
             redrive = replace(redrive, confirmation=f"{redrive.confirmation} {text}")
-        buttons = [redrive, drop_button(wanted, count, scan.letters, steps, context)]
+        is_safe = not params or scan.total <= MAX_CHECKED  # No step remains, or the action checks.
+        drop = drop_button(wanted, count, scan.letters, steps, context, skips_caveat=is_safe)
+        buttons = [redrive, drop]
         actions = [("redrive", _("Redrive selected")), ("drop", _("Delete selected"))]
         table = replace(table, selection_actions=actions)
     may_have_matches = count is None or count > 0
@@ -139,6 +146,8 @@ def _read_steps(
     queue = context.queue
     listed = [letter for letter in matches if has_steps(letter.group, letter.message.id)]
     may_pass = any(letter.reason == "group" or has_expired(letter.message) for letter in listed)
+    if selection.entries and context.params.get("action") == "drop":
+        return later_steps.read_steps(queue, selection, max_scanned=MAX_CHECKED, only_waiting=True)
     if context.is_review or (may_pass and selection.entries):
         return later_steps.read_steps(queue, selection, max_scanned=MAX_CHECKED)
     may_free = bool(listed) and selection != ALL_DEAD_LETTERS
@@ -307,21 +316,31 @@ def drop_button(
     examples: Sequence[DeadLetter],
     steps: DeadSteps,
     context: PageContext,
+    *,
+    skips_caveat: bool = False,
 ) -> Button:
-    """Like `redrive_button`, but for a job that deletes the dead letters."""
+    """Like `redrive_button`, but for a job that deletes the dead letters.
+
+    The dialog says if `steps` may lack some later steps, unless `skips_caveat` is true.
+    """
     description = _("Delete all matching dead letters")
     if "entry" in selection:
         description = _("Delete these dead letters")
     confirmation = _("%s will be deleted, and can't be redriven afterwards.")
+    confirmation %= _name_letters(examples, total, context)
+    warning = warn_about_drop(steps)
+    may_free = any(has_steps(letter.group, letter.message.id) for letter in examples)
+    if may_free and not (warning or steps.is_complete or skips_caveat):
+        confirmation += f" {later_steps.describe_unchecked()}"
     button = Button(
         action="drop",
         label=_("Delete %(count)s") % {"count": _format_total(total)},
         description=description,
-        confirmation=confirmation % _name_letters(examples, total, context),
+        confirmation=confirmation,
         fields=[reason_field()] if total == 1 else [rate_field(), reason_field()],
         hidden=_get_job_fields(selection, total),
     )
-    return with_warning(button, warn_about_drop(steps))
+    return with_warning(button, warning)
 
 
 def _name_letters(examples: Sequence[DeadLetter], total: int | None, context: PageContext) -> str:

@@ -22,6 +22,7 @@ from groupqueue.core.validators import validate_string
 from groupqueue.exceptions import GroupQueueError, InvalidArgument
 
 MAX_READ_PER_CALL = 150  # Blocks the server for about 5 ms.
+MAX_SEARCHED_PER_CALL = 400  # So does this.
 MAX_REDRIVEN_PER_CALL = 100
 MAX_DROPPED_PER_CALL = 500
 
@@ -62,6 +63,18 @@ def letters(
     order = "newest" if newest_first else "oldest"
     arguments = (first, last, limit, order, int(with_tracebacks))
     return ScriptCall("letters", prefix, arguments, decode, repeatable=True)
+
+
+def find_steps(
+    prefix: str, first: str, groups: Sequence[str], *, newest_first: bool
+) -> ScriptCall[list[Reply]]:
+    """Search a page of dead letters for those of some groups or, without any, for followers."""
+    if groups:
+        validate_batch_size(groups, MAX_LISTED_PER_CALL, "groups")
+    order = "newest" if newest_first else "oldest"
+    arguments: list[Argument] = [first, order, MAX_SEARCHED_PER_CALL, len(groups)]
+    arguments += map(encode_name, groups)
+    return ScriptCall("find_steps", prefix, arguments, list, repeatable=True)
 
 
 def redrive(

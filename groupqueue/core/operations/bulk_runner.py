@@ -157,7 +157,7 @@ class _JobRunner:
         self._left: set[DeadLetterRef] = set()
         self._guards: list[RedriveGuard] = []
         self._orphans: set[DeadLetterRef] = set()
-        """The selected steps whose failure was deleted."""
+        """The selected steps whose failure may not have run."""
         self._failed_permanently = 0
         self._seconds_since_poll = 0.0
         self._definition: BulkJob | None = None

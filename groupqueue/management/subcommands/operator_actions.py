@@ -6,6 +6,7 @@ The changes themselves are made by `groupqueue.actions`.
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -24,7 +25,7 @@ from groupqueue.actions import (
 )
 from groupqueue.actions.base import ActionContext, ActionResult
 from groupqueue.common.command_lines import format_command_line
-from groupqueue.core.calls.common import MAX_LISTED_PER_CALL
+from groupqueue.core.calls.common import MAX_LISTED_PER_CALL, chunked
 from groupqueue.core.inspection.dead_letter_ids import NO_ENTRY, get_cutoff
 from groupqueue.core.inspection.dead_letter_reader import DeadLetterRef
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
@@ -32,7 +33,7 @@ from groupqueue.core.inspection.error_summary import read_errors
 from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.inspection.recent_dead_letters import MAX_SCANNED
 from groupqueue.core.inspection.topic_messages import read_unfinished
-from groupqueue.core.operations.dead_steps import DeadSteps, describe_orphans
+from groupqueue.core.operations.dead_steps import MAX_CHECKED, DeadSteps, describe_orphans
 from groupqueue.core.operations.groups import count_purgeable, count_waiting
 from groupqueue.core.operations.redrive_guard import is_explicit
 from groupqueue.exceptions import GroupQueueError
@@ -193,7 +194,9 @@ def _reschedule(context: ActionContext, options: Options) -> ActionResult:
 def _redrive(context: ActionContext, options: Options) -> ActionResult:
     selection = arguments.get_dead_letter_selection(options)
     to_tail, per_second = options["to_tail"], options["per_second"]
-    warnings = _warn_about_redrive(context.queue, selection)
+    # A job reports the steps whose failure may not have run, but not those that were picked.
+    is_left_to_job = options["background"] and not selection.entries
+    warnings = [] if is_left_to_job else _warn_about_redrive(context.queue, selection)
     if options["background"]:
         job = bulk.submit_job(context, "redrive", selection, to_tail=to_tail, per_second=per_second)
         return _add_warnings(job, warnings)
@@ -220,7 +223,9 @@ def _advise_on_rest(queue: Queue, redrive: ActionResult) -> str:
         command = format_command_line(queue.name, "redrive --reason group")
         advice = f"To redrive the steps that were set aside behind failures, run `{command}`."
         if orphans := later_steps.find_orphans(queue, later_steps.read_steps(queue, set_aside)):
-            deletion = f"To delete them first, {_advise_deletion(queue, orphans)}"
+            deletion = (
+                f"If it never ran, delete those steps first: {_advise_deletion(queue, orphans)}"
+            )
             advice += f" {describe_orphans(orphans)} {deletion}"
         return advice
     option = f"--until {redrive.data['until']}"
@@ -240,36 +245,50 @@ def _drop(context: ActionContext, options: Options) -> ActionResult:
     selection = arguments.get_dead_letter_selection(options).before(options.get("confirmed_until"))
     selection = replace(selection, cutoff=selection.cutoff or options.get("confirmed_cutoff"))
     warning = ""
-    steps = _read_dropped_steps(context.queue, selection, options)
+    newest, steps = options.get("checked_steps", (None, None))
+    if steps is None or newest != context.queue.dead_letters(limit=1):  # Changed since the prompt.
+        steps = _read_dropped_steps(context.queue, selection, options)
     if freed := steps.find_waiting():
         deletion = _advise_deletion(
-            context.queue, freed, are_all_set_aside=len(freed) == steps.other_set_aside
+            context.queue, freed, are_all_set_aside=steps.are_all_set_aside(freed)
         )
-        warning = later_steps.warn_about_freed(freed, is_exact=steps.is_complete)
-        warning += f" To delete the later steps too, {deletion}"
+        warning = (
+            f"{later_steps.warn_about_freed(freed, is_exact=steps.is_complete)} If those were run"
+            " again or done in another way, redrive the later steps with"
+            f" `{later_steps.format_redrive(context.queue, freed)}`. Otherwise, delete them too:"
+            f" {deletion}"
+        )
     if options["background"]:
-        return _add_warnings(bulk.submit_job(context, "drop", selection), [warning])
-    return _add_warnings(bulk.drop(context, selection), [warning])
+        result = bulk.submit_job(context, "drop", selection)
+    else:
+        result = bulk.drop(context, selection)
+    if not (freed or steps.is_complete or options["json"]):
+        return append_consequence(result, later_steps.describe_unchecked())
+    return _add_warnings(result, [warning])
 
 
 def _read_dropped_steps(queue: Queue, selection: DeadLetterFilter, options: Options) -> DeadSteps:
     if options["all"]:  # No step remains.
         return DeadSteps((), (), is_complete=True)
-    return later_steps.read_steps(queue, selection)
+    reads_all = not (selection.entries or selection.since or options["background"])
+    max_scanned = math.inf if reads_all else MAX_CHECKED
+    return later_steps.read_steps(queue, selection, max_scanned=max_scanned, only_waiting=True)
 
 
 def _advise_deletion(
     queue: Queue, refs: Sequence[DeadLetterRef], *, are_all_set_aside: bool = False
 ) -> str:
     """Say how to delete some followers, but not those of other failures."""
-    entries = [ref.entry for ref in refs]
+    # The last steps come first, so that no command frees those of the next one.
+    entries = [ref.entry for ref in sorted(refs, key=lambda ref: ref.order, reverse=True)]
     if are_all_set_aside:
         options = f"--reason group --cutoff {get_cutoff(entries)}"
         return f"run `{format_command_line(queue.name, f'drop {options}')}`."
-    if len(entries) <= MAX_LISTED_ENTRIES:
-        return f"run `{format_command_line(queue.name, 'drop', *entries)}`."
-    command = format_command_line(queue.name, "drop --reason group --group GROUP")
-    return f"run `{command}` for each of their groups."
+    commands = (
+        f"`{format_command_line(queue.name, 'drop', *chunk)}`"
+        for chunk in chunked(entries, MAX_LISTED_ENTRIES)
+    )
+    return f"run {', then '.join(commands)}."
 
 
 def _add_warnings(result: ActionResult, warnings: Iterable[str]) -> ActionResult:
@@ -392,10 +411,14 @@ def _drop_prompt(queue: Queue, options: Options) -> str:
     options["confirmed_until"] = newest.until
     options["confirmed_cutoff"] = bulk.get_shard_cutoff(queue)
     steps = _read_dropped_steps(queue, selection, options)
-    warning = later_steps.warn_about_freed(steps.find_waiting(), is_exact=steps.is_complete)
+    options["checked_steps"] = (newest, steps)
+    warning = "" if steps.is_complete else later_steps.describe_unchecked()
+    if freed := steps.find_waiting():
+        warning = later_steps.warn_about_freed(freed, is_exact=steps.is_complete)
+        warning += " The result will say how to redrive or delete the later steps."
     return join_lines(
         f"The queue has {pluralize(newest.total, 'dead letter')}.",
-        warning and f"{warning} The result will say how to delete the later steps too.",
+        warning,
         f"Delete the selected dead letters ({bulk.describe_filter(selection)})?",
     )
 

@@ -387,6 +387,11 @@ async def _scan_messages(shard: Shard) -> Operation:
     return lambda: shard.transport.perform(call)
 
 
+async def _find_steps(shard: Shard) -> Operation:
+    await _letters(shard)
+    return lambda: shard.perform(calls.dead_letters.find_steps, "+", ["second"], newest_first=True)
+
+
 async def _were_redriven(shard: Shard) -> Operation:
     await _two_leases(shard)
     return lambda: shard.perform(calls.dead_letters.were_redriven, ["0" * 32])
@@ -658,6 +663,7 @@ CASES = {
     "explain": Case("explain", _explain, ("q:second", "lock:second")),
     "peek": Case("peek", _peek, ("q:second",)),
     "letters": Case("letters", _letters),
+    "find_steps": Case("find_steps", _find_steps),
     "were_redriven": Case("were_redriven", _were_redriven),
     "redrive to the front": Case("redrive", _redrive_to_the_front, ("q:second", "lock:second")),
     "redrive to the tail": Case("redrive", _redrive_to_the_tail, ("q:second", "lock:second")),
