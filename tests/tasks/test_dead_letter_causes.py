@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 import uuid
 from collections.abc import Iterable
 from typing import Any
@@ -14,6 +15,7 @@ from django.test import Client
 from groupqueue import get_queue
 from groupqueue.core import calls
 from groupqueue.core.inspection import recent_dead_letters
+from groupqueue.management.subcommands import operator_actions
 from groupqueue.tasks import cancel
 from tests.management.conftest import run_cli
 from tests.reports.problem_site import Site
@@ -97,14 +99,39 @@ def test_cause_is_found_among_unrelated_failures(stream: Stream) -> None:
     assert read_names() == {"charge", "ship"}
 
 
-def test_later_steps_are_shown_if_their_causes_are_gone(stream: Stream) -> None:
+def test_later_steps_are_shown_if_their_causes_are_gone(shop: Shop, stream: Stream) -> None:
     for number in range(500):
         stream.add("follower", f"order-{number}", stream.create_id())
 
     assert read_names() == {"pack"}
+    assert shop.forms("redrive", "errors") == []  # Its dialog couldn't warn.
 
 
-@pytest.mark.parametrize("ending", ["runs", "is cancelled", "expires"])
+def test_advised_redrive_leaves_an_order_that_was_given_up(shop: Shop) -> None:
+    for number in (1, 2, 3):
+        shop.order(number)
+    shop.work("charge")
+    charges = ("--topic", "tests.jobs.charge", "--yes")
+    assert run_cli("drop", *charges, "--group", "order-1").code == 0
+
+    [command] = re.findall(r"group_queues (redrive .*?)`", run_cli("drop", *charges).stderr)
+    assert run_cli(*shlex.split(command)).code == 0
+
+    shop.work()
+    assert sorted(shop.jobs.calls) == [("pack", 2), ("pack", 3), ("ship", 2), ("ship", 3)]
+
+
+def test_incomplete_check_is_reported_with_json(
+    stream: Stream, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(operator_actions, "MAX_CHECKED", 10)
+    stream.add_incident("charge", range(300))
+
+    options = ("--topic", "tests.jobs.charge", "--background", "--yes", "--json")
+    assert "Not all dead letters were checked" in run_cli("drop", *options).stderr
+
+
+@pytest.mark.parametrize("ending", ["runs", "is cancelled", "is purged", "expires"])
 def test_redrive_is_forgotten_unless_the_message_runs(
     shop: Shop, settings: Any, monkeypatch: pytest.MonkeyPatch, ending: str
 ) -> None:
@@ -114,6 +141,8 @@ def test_redrive_is_forgotten_unless_the_message_runs(
     assert run_cli("redrive", "--topic", "tests.jobs.charge").code == 0
     if ending == "is cancelled":
         assert cancel(charge)
+    elif ending == "is purged":
+        assert run_cli("purge", "order-1", "--yes").code == 0
     elif ending == "expires":
         site = Site(shop.helper.client, settings, monkeypatch)
         site.now += 7200

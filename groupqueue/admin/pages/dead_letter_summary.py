@@ -126,7 +126,10 @@ def _row(kind: DeadLetterKind, summary: DeadLetterSummary, context: PageContext)
         link = context.url("dead", reason="group")
         samples.append(Cell(text % formatting.format_number(count), link=link))
     buttons = []
-    if context.permissions.act_in_bulk and not context.queue.skipped:  # A job needs all shards.
+    # Only the list of dead letters can tell what has become of an unscanned failure.
+    may_lack_cause = not summary.is_complete and kind.latest.reason == "group"
+    has_all_shards = not context.queue.skipped  # A job needs them.
+    if context.permissions.act_in_bulk and has_all_shards and not may_lack_cause:
         letters = (*kind.letters, *kind.followers)  # Exactly what the row counts.
         wanted = select_entries(letters)
         if not kind.followers:

@@ -5,7 +5,7 @@
 --
 -- `redriven:<id>` is "<number of redrives> <time of the first dead-lettering in ms> <order>". A message that was
 -- redriven to the tail has given up its order, and earlier releases stored none. While a message is a dead letter, its
--- entry has that value instead. The key is also deleted if the message expires or is cancelled while it waits. So a
+-- entry has that value instead. The key is also deleted if the message expires, is cancelled or is purged. So a
 -- failure with neither an entry nor the key hasn't run again.
 
 --@define parse_redriven

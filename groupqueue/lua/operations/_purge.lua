@@ -87,6 +87,7 @@ end
 --@include try_read
 --@include format_int
 --@lazy record_removed
+--@include forget_redrives
 local MAX_RECORDED = 100
 local MAX_RECORDED_BYTES = 1048576
 
@@ -104,6 +105,7 @@ local function record_purged(shard, group, leased, last)
   end
   local is_behind = leased > 0
   record_removed(shard, group, elements, "cancelled", is_behind)
+  forget_redrives(shard, elements)
 end
 
 --@define delete_behind_lease

@@ -44,6 +44,7 @@ end
 --@include record_removed
 --@include record_changes
 --@include mark_cancelled
+--@include forget_redrives
 local function record_cancelled(shard, group, element, options)
   local id = string.sub(element, 1, ID_LENGTH)
   local outcome, counter = get_cancelled_outcome(shard, id)
@@ -55,7 +56,10 @@ local function record_cancelled(shard, group, element, options)
   end
   increment_stat(shard, counter, 1)
   record_changes(shard, CHANGE_FINISHED, { element })
-  if outcome == "cancelled" then mark_cancelled(shard, id, options.state) end
+  if outcome == "cancelled" then
+    mark_cancelled(shard, id, options.state)
+    forget_redrives(shard, { id })
+  end
   shard.cancelled = shard.cancelled or {}
   table.insert(shard.cancelled, get_parent_group(group) or group)
   table.insert(shard.cancelled, id)

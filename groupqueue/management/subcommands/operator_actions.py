@@ -249,21 +249,22 @@ def _drop(context: ActionContext, options: Options) -> ActionResult:
     if steps is None or newest != context.queue.dead_letters(limit=1):  # Changed since the prompt.
         steps = _read_dropped_steps(context.queue, selection, options)
     if freed := steps.find_waiting():
-        deletion = _advise_deletion(
-            context.queue, freed, are_all_set_aside=steps.are_all_set_aside(freed)
-        )
+        are_all_set_aside = steps.are_all_set_aside(freed)
+        redrive = _advise_redrive(context.queue, freed, are_all_set_aside=are_all_set_aside)
+        deletion = _advise_deletion(context.queue, freed, are_all_set_aside=are_all_set_aside)
         warning = (
             f"{later_steps.warn_about_freed(freed, is_exact=steps.is_complete)} If those were run"
             " again or done in another way, redrive the later steps with"
-            f" `{later_steps.format_redrive(context.queue, freed)}`. Otherwise, delete them too:"
-            f" {deletion}"
+            f" {redrive}. Otherwise, delete them too: {deletion}"
         )
     if options["background"]:
         result = bulk.submit_job(context, "drop", selection)
     else:
         result = bulk.drop(context, selection)
-    if not (freed or steps.is_complete or options["json"]):
-        return append_consequence(result, later_steps.describe_unchecked())
+    if not (freed or steps.is_complete):
+        warning = later_steps.describe_unchecked()
+        if not options["json"]:
+            return append_consequence(result, warning)
     return _add_warnings(result, [warning])
 
 
@@ -273,6 +274,18 @@ def _read_dropped_steps(queue: Queue, selection: DeadLetterFilter, options: Opti
     reads_all = not (selection.entries or selection.since or options["background"])
     max_scanned = math.inf if reads_all else MAX_CHECKED
     return later_steps.read_steps(queue, selection, max_scanned=max_scanned, only_waiting=True)
+
+
+def _advise_redrive(queue: Queue, refs: Sequence[DeadLetterRef], *, are_all_set_aside: bool) -> str:
+    """Return the commands that redrive some followers, but not those of other groups."""
+    if are_all_set_aside or len({ref.group for ref in refs}) == 1:
+        return f"`{later_steps.format_redrive(queue, refs)}`"
+    entries = [ref.entry for ref in sorted(refs, key=lambda ref: ref.order)]
+    command = f"redrive --cutoff {get_cutoff(entries)}"  # So that they can't pass another failure.
+    return ", then ".join(
+        f"`{format_command_line(queue.name, command, *chunk)}`"
+        for chunk in chunked(entries, MAX_LISTED_ENTRIES)
+    )
 
 
 def _advise_deletion(
