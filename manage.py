@@ -10,8 +10,7 @@ from django.core.management import execute_from_command_line
 
 
 def main() -> None:
-    # Not setdefault(), because the shell may name another project's settings.
-    os.environ["DJANGO_SETTINGS_MODULE"] = "demo.settings"
+    os.environ.setdefault("DJANGO_SETTINGS_MODULE", "demo.settings")
     execute_from_command_line(sys.argv)
 
 

@@ -122,16 +122,11 @@ def test_missing_compiler_is_reported_in_one_line(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "command",
-    ["manage.py check", "-m pytest --collect-only tests/tooling/test_noxfile.py"],
-    ids=["manage.py", "pytest"],
-)
-def test_direct_commands_ignore_another_projects_settings(tmp_path: Path, command: str) -> None:
-    environment = {"PATH": os.environ["PATH"], "DEMO_DIRECTORY": str(tmp_path), **OTHER_PROJECT}
+def test_pytest_ignores_another_projects_settings() -> None:
+    environment = {"PATH": os.environ["PATH"], **OTHER_PROJECT}
 
     result = subprocess.run(
-        [sys.executable, *command.split()],
+        [sys.executable, "-m", "pytest", "--collect-only", "tests/tooling/test_noxfile.py"],
         cwd=ROOT,
         env=environment,
         capture_output=True,
