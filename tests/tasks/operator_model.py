@@ -442,7 +442,8 @@ class Operator:
             elif name == "purge":
                 self.check_purge(text, shown[group], old, new)
             elif name in ("retry", "resume"):
-                assert new.queued[:1] == shown[group].queued[:1], "3: another task was retried"
+                if new.queued:  # Resuming a group that was emptied meanwhile starts nothing.
+                    assert new.queued[:1] == shown[group].queued[:1], "3: another task was retried"
                 self.check_undone(text, new.next, new)
             elif name in ("run-again", "reschedule"):
                 for message_id in set(new.queued) - set(old.queued):
