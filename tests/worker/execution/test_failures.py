@@ -132,6 +132,7 @@ def test_on_error_selects_policy_by_exception_class(
     live_harness: WorkerHarness, group: str
 ) -> None:
     queue = dead_letter_queue(live_harness)
+    get_queue(queue).pause(f"{group}.os")  # Its second message must arrive before the failure.
     ids = {
         error: [
             live_harness.publish(
@@ -141,6 +142,7 @@ def test_on_error_selects_policy_by_exception_class(
         ]
         for error in ("value", "os", "key")
     }
+    get_queue(queue).resume(f"{group}.os")
 
     def attempts(error: str) -> list[int]:
         return [trace.attempt for trace in live_harness.traces.all("started", id=ids[error][0])]
@@ -148,6 +150,10 @@ def test_on_error_selects_policy_by_exception_class(
     live_harness.wait_for_ended(group=f"{group}.value")
     assert attempts("value") == [1]
     assert reasons(live_harness, f"{group}.value") == [(ids["value"][0], "max_attempts")]
+
+    live_harness.wait_for_ended(group=f"{group}.key")
+    assert attempts("key") == [1, 2]
+    assert reasons(live_harness, f"{group}.key") == [(ids["key"][0], "max_attempts")]
 
     # The rest of the group is dead-lettered too, and redriven in order.
     reported = live_harness.traces.wait_for("message_dead", 2, group=f"{group}.os")
@@ -158,10 +164,6 @@ def test_on_error_selects_policy_by_exception_class(
     live_harness.open_gate(group)
     assert get_queue(queue).redrive(DeadLetterFilter(group=f"{group}.os")) == 2
     live_harness.wait_for_ended(group=f"{group}.os", id=ids["os"][1])
-
-    live_harness.wait_for_ended(group=f"{group}.key")
-    assert attempts("key") == [1, 2]
-    assert reasons(live_harness, f"{group}.key") == [(ids["key"][0], "max_attempts")]
 
 
 def test_retries_stop_when_max_block_is_reached(live_harness: WorkerHarness, group: str) -> None:
