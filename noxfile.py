@@ -66,7 +66,10 @@ XDIST_OPTIONS = (
     "--no-loadscope-reorder",
 )
 # A dependency may attribute a warning about our call to itself.
-ALL_WARNINGS_FAIL = ("-p", "no:tests.dependency_warnings")
+ALL_WARNINGS_FAIL = (
+    "-pno:tests.dependency_warnings",
+    "--ignore=tests/tooling/test_dependency_warnings.py",  # The tests of that plugin
+)
 
 # The tests whose results can depend on the version of Python, Django, the driver, the server or an
 # extra, plus an end-to-end worker run. Tests of the package's own logic don't belong here.
@@ -137,6 +140,7 @@ NEWEST_SMOKE = (
     "tests/transport/scripts/test_settlements.py",
     "tests/transport/test_error_translation.py",
     "tests/transport/test_lost_replies.py",
+    "tests/worker/execution/test_unusual_exceptions.py::test_exception_group_of_a_once_handler_is_not_copied",
     "tests/worker/test_developing.py::test_each_prompt_shows_its_own_variables",
     "tests/worker/test_developing.py::test_prompt_works_with_libedit",
     "tests/worker/test_ordering.py",
