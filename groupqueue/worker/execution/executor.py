@@ -35,7 +35,7 @@ from django.dispatch import Signal
 
 from groupqueue import signals
 from groupqueue.core.delivery import Delivery
-from groupqueue.core.exception_chains import get_exc_info, unmask
+from groupqueue.core.exception_chains import get_exc_info, get_traceback, unmask
 from groupqueue.core.settlements import Settlement
 from groupqueue.database import pending_migrations
 from groupqueue.database.scope import Scope, current_scope
@@ -205,12 +205,15 @@ async def ainvoke(
             is_left_open = True
         finished = _get_finished(call, is_left_open=is_left_open)
         result = await _afail(call, unmask(error), finished)
-    else:
-        result = _succeed(call)
-        if not signals.message_succeeded.receivers:
-            return result
-    # Outside the `except` block, where sync_to_async() would add its frame to the traceback.
-    return await _asend_signals(call, result)
+        original_traceback = get_traceback(error)
+        await _asend_signals(call, result)  # Receivers may use sys.exception().
+        # sync_to_async() raises the active exception again, which adds a frame.
+        BaseException.with_traceback(error, original_traceback)
+        return result
+    result = _succeed(call)
+    if signals.message_succeeded.receivers:
+        await _asend_signals(call, result)
+    return result
 
 
 def get_internal_error_result(call: HandlerCall, error: BaseException) -> CallResult:

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Callable
 from typing import Any
 
+import django
 import pytest
+from django.dispatch import Signal
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from groupqueue import Delivery, get_queue, handler, publish, registry
+from groupqueue import Delivery, get_queue, handler, publish, registry, signals
 from groupqueue.core.exception_chains import get_exc_info
 from groupqueue.integrations.opentelemetry import OpenTelemetryMiddleware
 from groupqueue.testing import run_until_empty
@@ -89,3 +92,25 @@ def test_exception_group_of_a_once_handler_is_not_copied(
     [failure] = run_until_empty(raise_errors=False).failures
 
     assert failure.error is error
+
+
+@pytest.mark.django_db
+def test_receiver_of_an_async_failure_runs_in_the_except_block(
+    settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A sync receiver can use `logger.exception()` there, but only from Django 6.1."""
+    monkeypatch.setattr(registry, "_handlers", {})
+    monkeypatch.setattr(signals, "message_failed", Signal())
+    configure(settings, MAX_ATTEMPTS=1)
+    error = ValueError()
+    active = []
+    signals.message_failed.connect(lambda **_: active.append(sys.exception()), weak=False)
+
+    @handler("charge")
+    async def charge(delivery: Delivery) -> None:
+        raise error
+
+    publish("charge", 1, group="g", on_commit=False)
+    run_until_empty(raise_errors=False)
+
+    assert active == [error if django.VERSION >= (6, 1) else None]
