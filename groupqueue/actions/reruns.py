@@ -82,9 +82,8 @@ def _advise_on_followers(queue: Queue, letter: DeadLetter) -> str:
     selection = DeadLetterFilter(entries=[letter.entry])
     with suppress(GroupQueueError):  # The new call will run, so the action has succeeded.
         steps = later_steps.read_steps(queue, selection, max_scanned=MAX_CHECKED, only_waiting=True)
-        if followers := steps.find_waiting():
-            text = _("Then redrive the steps that were set aside behind it, with `%s`.")
-            return text % later_steps.format_redrive(queue, followers)
+        if steps.find_waiting():
+            return _("Then redrive its later steps, with the command that `drop` prints.")
     return ""
 
 

@@ -10,8 +10,6 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from groupqueue import conf
-from groupqueue.common.command_lines import format_command_line
-from groupqueue.common.manage_command import quote_argument
 from groupqueue.core.inspection.dead_letter_reader import DeadLetterRef
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.operations.dead_steps import DeadSteps, read_dead_steps
@@ -109,15 +107,6 @@ def describe_unchecked() -> str:
         "Not all dead letters were checked for later steps. If there are any, a redrive will run"
         " them without the deleted ones."
     )
-
-
-def format_redrive(queue: Queue, followers: Sequence[DeadLetterRef]) -> str:
-    """Return a command that redrives some followers, unless another step holds them back."""
-    group, *others = {ref.group for ref in followers}
-    command = "redrive --reason group"
-    if not others and group.isprintable():
-        command += f" --group={quote_argument(group)}"
-    return format_command_line(queue.name, command)
 
 
 def _fill(text: str, refs: Sequence[DeadLetterRef], *, is_exact: bool = True) -> str:

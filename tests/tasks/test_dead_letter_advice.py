@@ -284,8 +284,9 @@ def test_advice_after_running_an_expired_charge_again_ships_the_order(
     assert work(shop) == {1: ["charge"]}
     assert "If those were run again" in shop.form("drop", "message", id=charge.id).text
     [deletion] = re.findall(r"`(drop [^`]*)`", advice)
-    [redrive] = re.findall(r"group_queues (redrive [^`]*)`", advice)
+    assert "Then redrive" in advice
     warning = run_cli(*shlex.split(deletion), "--yes").stderr
+    [redrive] = re.findall(r"group_queues (redrive [^`]*)`", warning)
 
     assert re.search(f"If those were run again.*{redrive}`. Otherwise, delete", warning)
     assert run_cli(*shlex.split(redrive)).code == 0

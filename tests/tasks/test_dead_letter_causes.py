@@ -121,6 +121,24 @@ def test_advised_redrive_leaves_an_order_that_was_given_up(shop: Shop) -> None:
     assert sorted(shop.jobs.calls) == [("pack", 2), ("pack", 3), ("ship", 2), ("ship", 3)]
 
 
+@pytest.mark.parametrize("advised", [0, 1], ids=["first", "second"])
+@pytest.mark.parametrize("numbers", [[1], [1, 2]], ids=["one group", "two groups"])
+def test_advised_redrive_leaves_the_steps_of_another_deletion(
+    shop: Shop, numbers: list[int], advised: int
+) -> None:
+    commands = []
+    for _ in range(2):
+        for number in numbers:
+            shop.order(number)
+        shop.work("charge")
+        warning = run_cli("drop", "--topic", "tests.jobs.charge", "--yes").stderr
+        commands += re.findall(r"group_queues (redrive .*?)`", warning)
+
+    assert run_cli(*shlex.split(commands[advised])).code == 0
+
+    assert sorted(shop.work()) == sorted(["pack", "ship"] * len(numbers))
+
+
 def test_incomplete_check_is_reported_with_json(
     stream: Stream, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -131,7 +149,7 @@ def test_incomplete_check_is_reported_with_json(
     assert "Not all dead letters were checked" in run_cli("drop", *options).stderr
 
 
-@pytest.mark.parametrize("ending", ["runs", "is cancelled", "is purged", "expires"])
+@pytest.mark.parametrize("ending", ["runs", "is cancelled", "is purged", "Queue.purge", "expires"])
 def test_redrive_is_forgotten_unless_the_message_runs(
     shop: Shop, settings: Any, monkeypatch: pytest.MonkeyPatch, ending: str
 ) -> None:
@@ -143,6 +161,8 @@ def test_redrive_is_forgotten_unless_the_message_runs(
         assert cancel(charge)
     elif ending == "is purged":
         assert run_cli("purge", "order-1", "--yes").code == 0
+    elif ending == "Queue.purge":
+        assert get_queue().purge("order-1")
     elif ending == "expires":
         site = Site(shop.helper.client, settings, monkeypatch)
         site.now += 7200

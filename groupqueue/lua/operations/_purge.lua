@@ -82,8 +82,9 @@ local function count_leased(shard, group)
 end
 
 --@define record_purged
--- Record the messages of a group or subgroup that follow its `leased` first ones, up to the position `last`, as
--- cancelled. Call this before deleting them. A call records at most 100 messages or 1 MB.
+-- Forget the redrives of the messages of a group or subgroup that follow its `leased` first ones, up to the position
+-- `last`. If the purge keeps leased messages, none of these is running, so also record them as cancelled. Call this
+-- before deleting them. A call covers at most 100 messages or 1 MB.
 --@include try_read
 --@include format_int
 --@lazy record_removed
@@ -91,7 +92,7 @@ end
 local MAX_RECORDED = 100
 local MAX_RECORDED_BYTES = 1048576
 
-local function record_purged(shard, group, leased, last)
+local function record_purged(shard, group, leased, last, keeps_leased)
   shard.purged = shard.purged or { count = 0, bytes = 0 }
   local recorded = shard.purged
   local elements = {}
@@ -104,7 +105,7 @@ local function record_purged(shard, group, leased, last)
     recorded.bytes = recorded.bytes + #element
   end
   local is_behind = leased > 0
-  record_removed(shard, group, elements, "cancelled", is_behind)
+  if keeps_leased then record_removed(shard, group, elements, "cancelled", is_behind) end
   forget_redrives(shard, elements)
 end
 

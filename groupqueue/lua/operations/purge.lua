@@ -73,7 +73,7 @@ end
 -- Delete the messages of a group or subgroup, and return their number.
 local function delete_messages(name)
   local leased = keeps_leased and count_leased(shard, name) or 0
-  if keeps_leased then record_purged(shard, name, leased, math.huge) end
+  record_purged(shard, name, leased, math.huge, keeps_leased)
   if leased == 0 then return delete_group(shard, name) end
   local list = prefix .. ":q:" .. name
   local depth = redis.call("LLEN", list)

@@ -192,7 +192,7 @@ local deleted = covered
 local kept_ids = {}
 local leased = keeps_leased and count_leased(shard, group) or 0
 if keeps_leased and would_release_later(covered, leased) then pause() end
-if keeps_leased then record_purged(shard, group, leased, covered) end
+record_purged(shard, group, leased, covered, keeps_leased)
 if leased > 0 then
   deleted = delete_behind_lease(shard, group, leased, covered, trim_list, kept_ids)
 elseif covered > 0 then
@@ -205,7 +205,7 @@ for _, subgroup in ipairs(subgroups) do
   if keeps_leased and count_leased(shard, subgroup) > 0 then
     table.insert(kept_ids, string.sub(subgroup, -ID_LENGTH))
   else
-    if keeps_leased then record_purged(shard, subgroup, 0, 1) end
+    record_purged(shard, subgroup, 0, 1, keeps_leased)
     deleted = deleted + delete_group(shard, subgroup)
   end
 end

@@ -277,11 +277,11 @@ def _read_dropped_steps(queue: Queue, selection: DeadLetterFilter, options: Opti
 
 
 def _advise_redrive(queue: Queue, refs: Sequence[DeadLetterRef], *, are_all_set_aside: bool) -> str:
-    """Return the commands that redrive some followers, but not those of other groups."""
-    if are_all_set_aside or len({ref.group for ref in refs}) == 1:
-        return f"`{later_steps.format_redrive(queue, refs)}`"
+    """Return the commands that redrive some followers, but not those of other failures."""
     entries = [ref.entry for ref in sorted(refs, key=lambda ref: ref.order)]
     command = f"redrive --cutoff {get_cutoff(entries)}"  # So that they can't pass another failure.
+    if are_all_set_aside:
+        return f"`{format_command_line(queue.name, f'{command} --reason group')}`"
     return ", then ".join(
         f"`{format_command_line(queue.name, command, *chunk)}`"
         for chunk in chunked(entries, MAX_LISTED_ENTRIES)
