@@ -75,7 +75,8 @@ def may_import() -> bool:
     if not apps.ready or _get_key() in _failures:
         return apps.ready
     # Django doesn't tell a check which command is running it.
-    callers = {frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(None)}
+    stack = traceback.walk_stack(sys._getframe())  # With None, some versions skip callers.
+    callers = {frame.f_globals.get("__name__") for frame, _ in stack}
     is_checking = "django.core.checks.registry" in callers
     return not is_checking or "django.core.management.commands.check" in callers
 
@@ -85,7 +86,7 @@ def is_startup_import() -> bool:
     names = {_get_urlconf(), *(f"{app.name}.tasks" for app in apps.app_configs.values())}
     return not apps.ready or any(
         frame.f_code.co_name == "<module>" and frame.f_globals.get("__name__") in names
-        for frame, _ in traceback.walk_stack(None)
+        for frame, _ in traceback.walk_stack(sys._getframe())
     )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import logging
 import re
+import sys
 import traceback
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -59,7 +60,7 @@ def warn_if_in_commit_hook(task: Task[..., Any]) -> None:
             filename=frame.f_code.co_filename,
             line=line,
         )
-        for frame, line in traceback.walk_stack(None)
+        for frame, line in traceback.walk_stack(sys._getframe())
     ]
     is_in_hook = any(frame.function == "run_and_clear_commit_hooks" for frame in stack)
     # groupqueue's own hooks call signal receivers, which cannot run any earlier.

@@ -8,13 +8,15 @@ import re
 import signal
 import subprocess
 import uuid
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
 from groupqueue import handlers, registry
 from groupqueue.exceptions import UnknownTask
+from groupqueue.registry import discovery
 from groupqueue.tasks.loading import load_task
 from support.servers import Server
 from tests.docs.project import Project
@@ -240,6 +242,16 @@ def test_only_the_check_command_imports_tasks_for_system_checks(project: Project
     assert ("tasks imported" in migrate.stdout, migrate.stderr) == (False, "")
     assert "tasks imported" in check.stdout
     assert "W012" in check.stderr
+
+
+def test_nearest_caller_is_recognized(monkeypatch: pytest.MonkeyPatch, settings: Any) -> None:
+    monkeypatch.setattr(discovery, "_failures", {})
+
+    def call_from(module: str, function: Callable[[], bool]) -> bool:
+        return eval("function()", {"__name__": module, "function": function})
+
+    assert not call_from("django.core.checks.registry", discovery.may_import)
+    assert call_from(settings.ROOT_URLCONF, discovery.is_startup_import)
 
 
 def test_stop_signal_during_discovery_stops_the_worker(project: Project) -> None:
