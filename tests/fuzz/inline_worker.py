@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import pytest
 
@@ -41,9 +41,10 @@ def run_dispatcher(
     # There is no renewer, because the leases outlast the test.
     table, source = LeaseTable(), Source(config, 0, LEASE_SECONDS, max_batch=batch)
     shares = ClaimShares(options, config)
+    client = _ClosableClient(source, transport, table, worker_id="worker", shares=shares)
     dispatcher = Dispatcher(
         table,
-        [ShardClient(source, transport, table, worker_id="worker", shares=shares)],
+        [client],
         options,
         on_stopping=lambda _: None,
         on_claimed=lambda _: None,
@@ -57,9 +58,27 @@ def run_dispatcher(
             threads.submit(dispatcher.run).result()
             handling.result()
     finally:
-        transport.close()
+        client.close()
     assert not table.all()
     return dispatcher
+
+
+class _ClosableClient(ShardClient):
+    """Unlike a worker, a test closes the transport while a listener thread may be using it."""
+
+    _is_closed = False
+
+    def close(self) -> None:
+        self._is_closed = True
+        self.transport.close()
+
+    def wait_for_wakeup(self, seconds: float, **options: Any) -> bool:
+        try:
+            return super().wait_for_wakeup(seconds, **options)
+        except (AttributeError, ValueError):  # redis-py has discarded its socket or its buffer.
+            if not self._is_closed:
+                raise
+            return False
 
 
 def _unexpected_call(*_: object, **__: object) -> NoReturn:
