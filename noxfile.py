@@ -200,13 +200,12 @@ def suite(session: nox.Session, django: str) -> None:
     ["python", "django", "server"],
     [
         matrix_entry(OLDEST, "redis"),
-        matrix_entry(NEWEST, "valkey"),
         matrix_entry(NEWEST, "redis"),
         matrix_entry(NEWEST, "redis-newest"),
     ],
 )
 def servers(session: nox.Session, django: str, server: str) -> None:
-    """Test each Redis or Valkey server with either the oldest or the newest Python and Django."""
+    """Test the versions of Redis. `suite` already covers Valkey."""
     if server == "redis-newest" and not install_newest_redis(session):
         session.skip("Redis 8 requires micromamba")
     run(session, django=django, server=server)
@@ -227,6 +226,7 @@ def servers(session: nox.Session, django: str, server: str) -> None:
 def drivers(session: nox.Session, django: str, driver: str, parser: str) -> None:
     """Test the oldest and newest redis-py, with and without hiredis."""
     pins = [get_oldest_versions()["redis"]] if driver == "oldest" else []
+    pins.append("msgspec")  # Many tests use typed payloads.
     run(session, django=django, parser=parser, pins=pins)
 
 

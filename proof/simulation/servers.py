@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from unittest import mock
 
-import hiredis
 import psycopg
 
 from support.databases import PostgreSQL, find_program
@@ -43,29 +42,31 @@ REDIS_OPTIONS = (
 )
 
 Command = Sequence[str | bytes | int]
-_pack: Callable[[Command], bytes] = hiredis.pack_command  # type: ignore[assignment]
 
 
 class RedisConnection:
     """A connection that sets the server's clock before each command."""
 
     def __init__(self, path: Path, clock: mmap.mmap, log_path: Path) -> None:
+        import hiredis  # noqa: PLC0415 - the invariants are also tested without this extra
+
         self.log_path = log_path
         self._clock = clock
         self._socket = socket.socket(socket.AF_UNIX)
         self._socket.connect(str(path))
         self._reader = hiredis.Reader()
+        self._pack: Callable[[Command], bytes] = hiredis.pack_command  # type: ignore[assignment]
         self._database = 0
 
     def call(self, database: int, now: float, command: Command) -> Any:
         """Run a command in a numbered database. An error is returned as a `hiredis.ReplyError`."""
         struct.pack_into("q", self._clock, 0, EPOCH * 10**6 + round(now * 1e6))
-        request = _pack(tuple(command))
+        request = self._pack(tuple(command))
         if database == self._database:
             self._socket.sendall(request)
         else:
             self._database = database
-            self._socket.sendall(_pack(("SELECT", database)) + request)
+            self._socket.sendall(self._pack(("SELECT", database)) + request)
             self._read_reply()
         return self._read_reply()
 

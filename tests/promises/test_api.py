@@ -36,6 +36,7 @@ def test_api_is_backwards_compatible(release: str) -> None:
             released[name] = released[name].replace("queue='default'", "queue=None")
     # Django supplies the constructor's first parameters, and their defaults vary by its version.
     released.pop("groupqueue.tasks.GroupTask", None)
+    released |= {name: "" for name in released if name.endswith(".task_class")}  # The same class
 
     breaks = find_breaks(released, describe())
 
