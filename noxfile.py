@@ -130,6 +130,7 @@ SMOKE = (
 NEWEST_SMOKE = (
     "tests/admin/test_actions.py",
     "tests/admin/test_dashboard.py",
+    "tests/admin/test_escaping.py::test_server_error_is_escaped",
     "tests/core/test_codec.py",
     "tests/core/test_codec_types.py",
     "tests/docs/test_production.py::test_manual_can_be_followed_in_one_project",

@@ -25,6 +25,7 @@ from groupqueue.core.identifiers import new_id
 from groupqueue.core.messages import Envelope, EnvelopeOptions
 from groupqueue.queues import get_queue
 from groupqueue.transport.redis import RedisTransport
+from support.servers import wait_for_next_ms
 from tests.admin.conftest import act_url, admin_url, publish_and_claim
 from tests.admin.html_parser import Page
 
@@ -75,7 +76,9 @@ def populate(shard: RedisTransport, client: redis.Redis, marker: str) -> None:
     raw = f"raw {marker}"
     publish(shard, raw, marker)
     client.lset(f"{shard.prefix}:q:{raw}", 0, f"no message {marker}")
+    wait_for_next_ms(client)  # Held groups are listed by time, and ties in no particular order.
     get_queue().pause(raw, marker)
+    wait_for_next_ms(client)
     get_queue().pause(f"paused {marker}", marker)
     names = ("name", "host", "pid", "queues", "concurrency", "state", "processed", "failed")
     fields: dict[str, str | int] = {**dict.fromkeys(names, marker), marker: marker}

@@ -93,7 +93,8 @@ local function read(command, key, ...)
   local reply = redis.pcall(command, key, ...)
   if type(reply) ~= "table" or not reply.err then return reply end
   local actual = get_wrong_type(command, key)
-  if actual then error("WRONGKEY " .. key .. " is a " .. actual, 0) end
+  -- Redis 8 doesn't remove line breaks from a script's error, so one in a group's name would end the reply.
+  if actual then error("WRONGKEY " .. string.gsub(key, "[\r\n]", " ") .. " is a " .. actual, 0) end
   error(reply) -- Some other error, such as a missing permission.
 end
 

@@ -1,7 +1,7 @@
 -- purge: delete all messages of the given groups, or all that aren't leased.
 -- FLAGS allow-oom
 -- KEYS[1] prefix     routing key of the shard
--- ARGV[1] leased     keep | delete  what happens to leased messages and their leases; for keep, see record_purged
+-- ARGV[1] leased     keep | delete  what happens to leased messages and their leases; see record_purged
 -- ARGV[2] operation  string         unique id, used to detect retries
 -- ARGV[3] count      integer        number of groups, 1..100
 -- then per group: group

@@ -4,7 +4,7 @@
 -- ARGV[1] group      string
 -- ARGV[2] cutoff     string  from `explain`; see get_purge_cutoff
 -- ARGV[3] operation  string  unique id, used to detect retries
--- ARGV[4] leased     keep | delete  what happens to leased messages and their leases; for keep, see record_purged
+-- ARGV[4] leased     keep | delete  what happens to leased messages and their leases; see record_purged
 -- Reply {messages deleted, {id of a leased message that was kept, …}} | {0} if the messages can no longer be told apart
 --   from later messages, or if there are too many of both kinds to separate them in one call.
 -- Invariants: the cutoff identifies the group's last message at the time, and "covers" everything up to that message.
