@@ -45,9 +45,9 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None
     names = "|".join(map(re.escape, sorted(installed - OUR_PACKAGES)))
     # The compiler's warnings have a path instead of a module's name.
     modules = rf"({names})(\.|$)|.*site-packages"
-    early_config.addinivalue_line(
-        "filterwarnings", f"always::{__name__}.UnprovokedWarning:{modules}"
-    )
+    # Later filters take precedence, so those that ignore a warning must follow this one.
+    filters = early_config.getini("filterwarnings")
+    filters.insert(filters.index("error") + 1, f"always::{__name__}.UnprovokedWarning:{modules}")
     return (yield)
 
 

@@ -84,6 +84,14 @@ def test_import_of_a_dependency_may_warn(import_dependency: Import, source: str)
     assert len(shown) == 1
 
 
+def test_ignored_warning_of_a_dependency_is_not_shown(import_dependency: Import) -> None:
+    text = "It looks like `register_random` was passed an object"
+    with warnings.catch_warnings(record=True) as shown:
+        import_dependency(f"import warnings; warnings.warn({text!r})")
+
+    assert shown == []
+
+
 def test_dependency_may_use_a_deprecated_feature(import_dependency: Import) -> None:
     dependency = import_dependency(DEPENDENCY + "def work(): warn(DeprecationWarning, 2)")
 
