@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
+import django
 import pytest
 
 from tests.promises.api import describe, find_breaks, select_documented
@@ -36,7 +38,11 @@ def test_api_is_backwards_compatible(release: str) -> None:
             released[name] = released[name].replace("queue='default'", "queue=None")
     # Django supplies the constructor's first parameters, and their defaults vary by its version.
     released.pop("groupqueue.tasks.GroupTask", None)
-    released |= {name: "" for name in released if name.endswith(".task_class")}  # The same class
+    if django.VERSION[:2] == (6, 0):  # Its Task has no defaults for these fields.
+        defaults = re.compile(r"\b(priority|backend|queue_name|run_after)=[^,]+")
+        for name, signature in released.items():
+            if name.endswith(".task_class"):
+                released[name] = defaults.sub(r"\1", signature)
 
     breaks = find_breaks(released, describe())
 
