@@ -173,8 +173,9 @@ def test_hung_shards_do_not_block_others(
     deadline = partial(harness.client.zscore, f"{prefix(harness, 2)}:ready:0", group_in(2))
 
     harness.open_gate("hang")
-    blocked = harness.publish("note", group_in(1))
     worker.wait_for_logged(f"of queue {harness.queue!r}; trying again")
+    # Until now, a fetch that began before the gate opened could have claimed this message.
+    blocked = harness.publish("note", group_in(1))
     before = deadline()
 
     harness.wait_for_ended(id=harness.publish("note", group_in(3)))
