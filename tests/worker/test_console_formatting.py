@@ -11,8 +11,10 @@ from unittest import mock
 
 import pytest
 from django.core.management.color import no_style
+from django.db import OperationalError
 
 from groupqueue.exceptions import HandlerTimeout, ServerUnavailable
+from groupqueue.outbox import relay
 from groupqueue.worker import timeouts
 from groupqueue.worker.attempt_table import AttemptTable
 from groupqueue.worker.console import DevelopmentConsole
@@ -81,6 +83,24 @@ def test_outage_has_one_line_at_its_start_and_one_at_its_end(
 
     lines = console.stream.getvalue().splitlines()
     assert [line.split()[1] for line in lines] == ["Cannot", "Reconnected"] * 2
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize(("error", "lines"), [(ServerUnavailable, 0), (OperationalError, 1)])
+def test_relay_failure_is_printed_unless_redis_is_unavailable(
+    console: DevelopmentConsole,
+    caplog: pytest.LogCaptureFixture,
+    error: type[Exception],
+    lines: int,
+) -> None:
+    with mock.patch.object(relay, "BacklogSender", side_effect=error("refused")):
+        relay.TableRelay("default", "default", "worker", mock.Mock()).poll()
+
+    [record] = [record for record in caplog.records if "Could not relay" in record.getMessage()]
+    console.handle(record)
+
+    assert record.getMessage().endswith(": refused")
+    assert len(console.stream.getvalue().splitlines()) == lines
 
 
 def test_repeated_timeout_names_its_error_once(console: DevelopmentConsole) -> None:
