@@ -137,12 +137,15 @@ def start_mysql(server: str) -> int:
     """Start a MariaDB or MySQL executable with a passwordless root user; return its port."""
     directory, port = _directory(), free_port()
     options = ["--no-defaults", f"--datadir={directory}/data", *INNODB_OPTIONS, *_as_user("root")]
+    # A server that starts deletes all temporary tables in this directory, even another server's.
+    options.append(f"--tmpdir={directory}")
     if b"MariaDB" in subprocess.check_output([server, "--version"]):
         install = ["mariadb-install-db", *options, "--auth-root-authentication-method=normal"]
     else:
         options.extend(MYSQL_OPTIONS)
         install = [server, *options, "--initialize-insecure"]
-    subprocess.run(install, check=True, capture_output=True)
+    result = subprocess.run(install, check=False, capture_output=True, text=True)
+    assert result.returncode == 0, f"{install} failed:\n{result.stderr}"
     address = ["--bind-address=127.0.0.1", f"--port={port}", f"--socket={directory}/socket"]
     _serve([server, *options, *address], port)
     return port
