@@ -188,10 +188,11 @@ def describe_job(job: BulkJob) -> str:
 
 def describe_filter(selection: HaltFilter | DeadLetterFilter) -> str:
     """Describe a filter for prompts, results and the audit log."""
+    # Tables shorten long descriptions, so names come before ids.
     labels = {
-        "entries": _("entry"),
-        "group": _("group"),
         "topic": _("task") if selection.topic and is_declared_task(selection.topic) else _("topic"),
+        "group": _("group"),
+        "entries": _("entry"),
         "reason": _("reason"),
         "error_kind": _("error"),
         "origin": _("origin"),
