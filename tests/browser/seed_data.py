@@ -103,7 +103,9 @@ def _fill_remaining_pages() -> None:
 def wait_for_failures(scale: float) -> None:
     """Wait until the failing groups have halted, and the receipts are dead letters."""
     orders, mail = get_queue(), get_queue("mail")
-    wait_until(lambda: orders.snapshot(limit=1).halted > int(3000 * scale), "the halts")
+    # Each step has its own deadline, because the large site takes minutes on a busy machine.
+    for count in reversed(range(int(3000 * scale), -1, -300)):
+        wait_until(lambda count=count: orders.snapshot(limit=1).halted > count, "the halts")
     wait_until(lambda: orders.snapshot(limit=1).dead_letters, "the failed task")
     wait_until(lambda: mail.snapshot(limit=1).dead_letters == int(500 * scale), "the dead letters")
 

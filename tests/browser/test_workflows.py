@@ -132,7 +132,7 @@ def test_operator_can_retry_one_group_and_then_resume_all_groups(
     row = root.locator("#errors").get_by_role("row", name=re.compile("has no VAT rate"))
     own_site.fix("invoice")
     row.get_by_role("button", name="Retry group").click()
-    expect(root.get_by_text("The message succeeded.")).to_be_visible()
+    expect(root.get_by_text("The last step, orders.paid, succeeded.")).to_be_visible()
 
     root.get_by_role("link", name="Errors").click()
     row.locator("[popovertarget]").first.click()
