@@ -94,10 +94,11 @@ class ConsoleFormatter(logging.Formatter):
 class DevelopmentConsole(logging.StreamHandler):  # type: ignore[type-arg]
     """The default console while DEBUG is on, which `attempt_table`'s lines go to as well."""
 
-    def __init__(self, colors: Style, *, is_verbose: bool) -> None:
+    def __init__(self, colors: Style, *, is_verbose: bool, queues: tuple[str, ...] = ()) -> None:
         super().__init__()
         self.colors = colors
         self._is_verbose = is_verbose
+        self._queues = queues
         self._unreachable: set[tuple[str, int]] = set()
         """The queues and shards whose current outage has been printed."""
         self.setFormatter(ConsoleFormatter())
@@ -128,7 +129,9 @@ class DevelopmentConsole(logging.StreamHandler):  # type: ignore[type-arg]
         """Track the outages of Redis, whose start and end several threads report."""
         action = getattr(record, "action", "")
         if action == "relay_failed":
-            return any(isinstance(argument, ServerUnavailable) for argument in record.args or ())
+            is_outage = any(isinstance(arg, ServerUnavailable) for arg in record.args or ())
+            # The relay covers every queue, so it may be the only user of a server.
+            return is_outage and self._shares_connection(getattr(record, "queue", ""))
         if not logging.getLogger(record.name).isEnabledFor(logging.INFO):
             return False  # The end of an outage isn't logged.
         shard = (getattr(record, "queue", ""), getattr(record, "shard", 0))
@@ -140,6 +143,11 @@ class DevelopmentConsole(logging.StreamHandler):  # type: ignore[type-arg]
             self._unreachable.discard(shard)
             return not was_unreachable
         return False
+
+    def _shares_connection(self, queue: str) -> bool:
+        """Return whether one of the worker's queues has the same CONNECTION as `queue`."""
+        connection = conf.get_config(queue).connection
+        return any(conf.get_config(name).connection == connection for name in self._queues)
 
 
 def install(options: WorkerOptions) -> None:
@@ -185,7 +193,8 @@ def _create_handler(options: WorkerOptions) -> logging.Handler:
     colors = color_style(options.force_color) if has_color else no_style()
     handler: logging.Handler
     if conf.is_debug():
-        handler = DevelopmentConsole(colors, is_verbose=options.verbosity > 1)
+        is_verbose = options.verbosity > 1
+        handler = DevelopmentConsole(colors, is_verbose=is_verbose, queues=options.queues)
     else:
         handler = logging.StreamHandler()
         fmt = "%(asctime)s %(process)d %(levelname)s %(message)s"

@@ -7,6 +7,7 @@ import logging
 import time
 import traceback
 import uuid
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -17,7 +18,7 @@ from groupqueue.exceptions import HandlerTimeout, ServerUnavailable
 from groupqueue.outbox import relay
 from groupqueue.worker import timeouts
 from groupqueue.worker.attempt_table import AttemptTable
-from groupqueue.worker.console import DevelopmentConsole
+from groupqueue.worker.console import DevelopmentConsole, _create_handler
 from groupqueue.worker.logs import OutageLogger
 from groupqueue.worker.options import WorkerOptions
 from groupqueue.worker.scoreboard import Activity, Entry
@@ -86,21 +87,39 @@ def test_outage_has_one_line_at_its_start_and_one_at_its_end(
 
 
 @pytest.mark.django_db
-@pytest.mark.parametrize(("error", "lines"), [(ServerUnavailable, 0), (OperationalError, 1)])
-def test_relay_failure_is_printed_unless_redis_is_unavailable(
-    console: DevelopmentConsole,
+@pytest.mark.parametrize(
+    ("served", "error", "lines"),
+    [
+        ("default", ServerUnavailable, 0),
+        ("default", OperationalError, 1),
+        ("same-server", ServerUnavailable, 0),
+        ("other-server", ServerUnavailable, 1),
+    ],
+)
+def test_relay_failure_is_printed_unless_the_worker_reports_the_outage(
+    capsys: pytest.CaptureFixture[str],
     caplog: pytest.LogCaptureFixture,
+    settings: Any,
+    *,
+    served: str,
     error: type[Exception],
     lines: int,
 ) -> None:
+    settings.DEBUG = True
+    settings.GROUPQUEUE = settings.GROUPQUEUE | {
+        "same-server": settings.GROUPQUEUE["default"],
+        "other-server": {"CONNECTION": "unix:///unused.sock"},
+    }
+    console = _create_handler(WorkerOptions(queues=(served,)))
     with mock.patch.object(relay, "BacklogSender", side_effect=error("refused")):
         relay.TableRelay("default", "default", "worker", mock.Mock()).poll()
 
     [record] = [record for record in caplog.records if "Could not relay" in record.getMessage()]
+    capsys.readouterr()
     console.handle(record)
 
     assert record.getMessage().endswith(": refused")
-    assert len(console.stream.getvalue().splitlines()) == lines
+    assert len(capsys.readouterr().err.splitlines()) == lines
 
 
 def test_repeated_timeout_names_its_error_once(console: DevelopmentConsole) -> None:
