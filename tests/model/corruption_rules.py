@@ -274,12 +274,16 @@ class CorruptionRules(WorkerRules):
         group = self.model.get_leased_group(lease)
         assert group
         error = to_text(self.redis.hget(self._key("errors"), self._member(group)) or b"")
-        assert "stream" in error, error
-        assert error.endswith("; boom"), error
-        if lease.rest or lease.is_alone:
-            # The failing message is known, so the others needn't be retried individually.
-            self.model.batches.pop(group.key, None)
-        self.model.settle([settlement._replace(outcome="halt", error=error)])
+        if group.head.id in self.model.cancelled_tasks:  # It needs no dead letter.
+            assert not error
+        else:
+            assert "stream" in error, error
+            assert error.endswith("; boom"), error
+            if lease.rest or lease.is_alone:
+                # The failing message is known, so the others needn't be retried individually.
+                self.model.batches.pop(group.key, None)
+            settlement = settlement._replace(outcome="halt", error=error)
+        self.model.settle([settlement])
         self.model.promote()
         self.redis.execute_command("XSETID", dead, last)
 

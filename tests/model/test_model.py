@@ -363,6 +363,25 @@ def test_cancelling_a_leased_task_keeps_the_result_of_an_earlier_lease(
     machine.teardown()
 
 
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_full_dead_stream_halts_a_group_unless_its_task_was_cancelled(
+    machine_class: Callable[[], QueueMachine], *, is_cancelled: bool
+):
+    machine = machine_class()
+    machine._publish([machine._make_message(GROUPS[0]) for _ in range(2)])
+    options = {"selection": [], "preference": Preference(), "visibility_days": 1, "network": "ok"}
+    machine.fetch(worker=WORKERS[0], max_groups=1, batch=2, **options)
+    [lease] = machine.leases
+    if is_cancelled:
+        machine.cancel_message(target_index=0, is_task=True, may_stop=True, lose_reply=False)
+
+    machine._exhaust_stream_ids(lease)
+
+    machine.check_state()
+    assert (GROUPS[0] in machine.model.suspensions) != is_cancelled
+    machine.teardown()
+
+
 def test_patches_that_lower_script_limits_still_apply():
     all_scripts = [scripts.load(name) for name in scripts.names()]
     for patches in LIMIT_PATCHES:
