@@ -48,6 +48,8 @@ class Operation:
     error: str = ""
     """The error message, or an empty string if the script returned a reply."""
     effects: tuple[Effect, ...] = ()
+    locks: tuple[tuple[bytes, bytes], ...] = ()
+    """The group and token of each existing lock that the script read."""
 
     @property
     def status(self) -> bytes:
@@ -139,7 +141,7 @@ def get_active_workers(client: redis.Redis, prefix: str, at_us: int) -> set[byte
 
 def decode_operation(packed: bytes) -> Operation:
     """Decode a MessagePack history record."""
-    number, script, at_us, commands, args, has_failed, result, effects = _convert_reply(
+    number, script, at_us, commands, args, has_failed, result, effects, locks = _convert_reply(
         msgpack.unpackb(packed, raw=True, strict_map_key=False)
     )
     return Operation(
@@ -154,6 +156,7 @@ def decode_operation(packed: bytes) -> Operation:
             Effect(effect[0].decode(), effect[1], effect[2], tuple(effect[3:]))
             for effect in effects
         ),
+        tuple(map(tuple, locks)),
     )
 
 

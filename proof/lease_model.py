@@ -84,6 +84,17 @@ class Leases:
         held = self.current.get(group)
         return held if held is not None and held.is_active(at_us) else None
 
+    def confirm(self, operation: Operation) -> None:
+        """Stop a lease from counting as expired if the server still had its lock.
+
+        The clock of Redis 7.0 advances during a script. If the server stalls there, a lock
+        outlasts the deadline that follows from the script's time.
+        """
+        for group, token in operation.locks:
+            held = self.current.get(group)
+            if held is not None and token == b"%d" % held.token:
+                held.deadline_us = max(held.deadline_us, operation.at_us - CLOCK_TOLERANCE_US)
+
     def apply(self, effect: Effect, operation: Operation, may_end: LeaseEndRule) -> None:
         """Replay a command on a lock or on the hash of group widths."""
         kind, _, group = effect.key.partition(b":")

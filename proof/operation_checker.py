@@ -49,6 +49,7 @@ class OperationChecker:
         self._last_number = number
         if operation.error and operation.effects:
             self.findings.report("I8", f"{script} failed after writing: {operation.error}", number)
+        self.leases.confirm(operation)
         _Step(self, operation).run()
         self._has_costly_features = self._has_costly_features or _enables_costly_feature(operation)
         limit = get_command_limit(

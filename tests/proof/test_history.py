@@ -234,6 +234,28 @@ def test_redrive_to_the_tail_may_promote_a_message(run: Run):
     assert [lease.id for lease in run.leases] == [delayed.id, skipped.id, later.id]
 
 
+def test_late_settlement_is_valid_only_if_the_server_still_had_the_lock(run: Run):
+    run.send_to("a", "b")
+    run.claim(*map(Settlement.ack, run.claim()), want=0)
+    late_us = run.read_last().at_us + int(2 * LONG_SECONDS * 1e6)
+
+    assert run.check_altered(at_us=late_us) == ""
+    assert "no lease holds it" in run.check_altered(at_us=late_us, locks=())
+    assert "no lease holds it" in run.check_altered(
+        at_us=late_us, locks=((b"a", b"1"), (b"b", b"1"))
+    )
+
+
+def test_expired_lock_is_not_recorded(run: Run):
+    run.send_to("a")
+    [lease] = run.claim()
+    run.redis.pexpire(f"{run.prefix}:lock:a", 0)
+
+    run.claim(Settlement.ack(lease), want=0)
+
+    assert run.read_last().locks == ()
+
+
 def test_turns_are_checked(run: Run):
     run.send_to("a", "b")
     slow, quick = (Settlement.retry(lease, 0, "boom") for lease in run.claim())
