@@ -269,6 +269,11 @@ def reset_transports() -> None:
         transport.close()
 
 
+def uses_cluster(queue: str) -> bool:
+    """Return whether this process has a cluster client for a queue, without connecting."""
+    return queue in _clusters
+
+
 def _format_location(client: redis.Redis | Cluster) -> str:
     if isinstance(client, Cluster):
         scheme = _format_location(client.template).partition(":")[0]

@@ -6,6 +6,7 @@ import re
 
 from redis import exceptions as driver
 
+from groupqueue.core.exception_chains import walk
 from groupqueue.core.shard_layout import parse_routing_error
 from groupqueue.exceptions import (
     GroupQueueError,
@@ -112,6 +113,14 @@ def translate_discovery_error(error: Exception) -> GroupQueueError:
         error = error.__cause__
     result = translate_error(error)
     return CommandNotExecuted(*result.args) if isinstance(result, ServerUnavailable) else result
+
+
+def is_redis_outage(error: BaseException) -> bool:
+    """Return whether a call to Redis failed. ServerUnavailable has other causes too."""
+    causes = (CommandNotExecuted, *DRIVER_ERRORS)
+    return isinstance(error, ServerUnavailable) and any(
+        isinstance(cause, causes) for cause in walk(error)
+    )
 
 
 def is_timeout(error: BaseException | None) -> bool:

@@ -20,6 +20,7 @@ from groupqueue.core.exception_chains import walk
 from groupqueue.core.text_formatting import format_error, printable
 from groupqueue.core.tracebacks import trim_import_traceback, trim_traceback
 from groupqueue.exceptions import ServerUnavailable
+from groupqueue.transport.connections import uses_cluster
 from groupqueue.worker.exit_codes import EXIT_TIMEOUT
 from groupqueue.worker.log_escaping import FRAMEWORK_LOGGERS, LOGGERS
 from groupqueue.worker.options import WorkerOptions
@@ -131,7 +132,7 @@ class DevelopmentConsole(logging.StreamHandler):  # type: ignore[type-arg]
         if action == "relay_failed":
             is_outage = any(isinstance(arg, ServerUnavailable) for arg in record.args or ())
             # The relay covers every queue, so it may be the only user of a server.
-            return is_outage and self._shares_connection(getattr(record, "queue", ""))
+            return is_outage and self._shares_server(getattr(record, "queue", ""))
         if not logging.getLogger(record.name).isEnabledFor(logging.INFO):
             return False  # The end of an outage isn't logged.
         shard = (getattr(record, "queue", ""), getattr(record, "shard", 0))
@@ -144,10 +145,13 @@ class DevelopmentConsole(logging.StreamHandler):  # type: ignore[type-arg]
             return not was_unreachable
         return False
 
-    def _shares_connection(self, queue: str) -> bool:
-        """Return whether one of the worker's queues has the same CONNECTION as `queue`."""
+    def _shares_server(self, queue: str) -> bool:
+        """Return whether the worker's own queues use every server that `queue` does."""
         connection = conf.get_config(queue).connection
-        return any(conf.get_config(name).connection == connection for name in self._queues)
+        return queue in self._queues or any(
+            conf.get_config(name).connection == connection and not uses_cluster(name)
+            for name in self._queues
+        )
 
 
 def install(options: WorkerOptions) -> None:

@@ -16,6 +16,8 @@ from django.db import OperationalError
 
 from groupqueue.exceptions import HandlerTimeout, ServerUnavailable
 from groupqueue.outbox import relay
+from groupqueue.transport.connections import get_transport
+from groupqueue.transport.error_translation import CommandNotExecuted
 from groupqueue.worker import timeouts
 from groupqueue.worker.attempt_table import AttemptTable
 from groupqueue.worker.console import DevelopmentConsole, _create_handler
@@ -88,12 +90,14 @@ def test_outage_has_one_line_at_its_start_and_one_at_its_end(
 
 @pytest.mark.django_db
 @pytest.mark.parametrize(
-    ("served", "error", "lines"),
+    ("served", "error", "cause", "lines"),
     [
-        ("default", ServerUnavailable, 0),
-        ("default", OperationalError, 1),
-        ("same-server", ServerUnavailable, 0),
-        ("other-server", ServerUnavailable, 1),
+        ("default", CommandNotExecuted, None, 0),
+        ("default", ServerUnavailable, ConnectionResetError(), 0),
+        ("default", ServerUnavailable, None, 1),  # For example, an interrupted resharding
+        ("default", OperationalError, ConnectionResetError(), 1),
+        ("same-server", CommandNotExecuted, None, 0),
+        ("other-server", CommandNotExecuted, None, 1),
     ],
 )
 def test_relay_failure_is_printed_unless_the_worker_reports_the_outage(
@@ -103,6 +107,7 @@ def test_relay_failure_is_printed_unless_the_worker_reports_the_outage(
     *,
     served: str,
     error: type[Exception],
+    cause: Exception | None,
     lines: int,
 ) -> None:
     settings.DEBUG = True
@@ -111,7 +116,9 @@ def test_relay_failure_is_printed_unless_the_worker_reports_the_outage(
         "other-server": {"CONNECTION": "unix:///unused.sock"},
     }
     console = _create_handler(WorkerOptions(queues=(served,)))
-    with mock.patch.object(relay, "BacklogSender", side_effect=error("refused")):
+    failure = error("refused")
+    failure.__cause__ = cause
+    with mock.patch.object(relay, "BacklogSender", side_effect=failure):
         relay.TableRelay("default", "default", "worker", mock.Mock()).poll()
 
     [record] = [record for record in caplog.records if "Could not relay" in record.getMessage()]
@@ -120,6 +127,20 @@ def test_relay_failure_is_printed_unless_the_worker_reports_the_outage(
 
     assert record.getMessage().endswith(": refused")
     assert len(capsys.readouterr().err.splitlines()) == lines
+
+
+@pytest.mark.parametrize(("queue", "is_printed"), [("orders", False), ("mail", True)])
+def test_other_queue_of_a_cluster_may_have_its_own_outage(
+    settings: Any, *, queue: str, is_printed: bool
+) -> None:
+    cluster = {"CONNECTION": "redis+cluster://127.0.0.1:1"}
+    settings.GROUPQUEUE = settings.GROUPQUEUE | {"orders": cluster, "mail": cluster}
+    get_transport("orders")  # This doesn't connect.
+    console = DevelopmentConsole(no_style(), is_verbose=False, queues=("orders",))
+    fields = {"action": "relay_failed", "queue": queue, "levelno": logging.WARNING}
+    record = logging.makeLogRecord({"msg": "%s", "args": (CommandNotExecuted(),), **fields})
+
+    assert console.filter(record) is is_printed
 
 
 def test_repeated_timeout_names_its_error_once(console: DevelopmentConsole) -> None:
