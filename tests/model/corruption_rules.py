@@ -61,7 +61,7 @@ class CorruptionRules(WorkerRules):
             if not model.rate_usage.get(g.name) and g.head.id not in model.held_messages
         ]
         held_behind_head = [
-            m for m in model.held_messages.values() if model.groups[m.group].head is not m
+            m for m in model.get_held_in_groups() if model.groups[m.group].head is not m
         ]
         deliverable = [group for group in idle if group.key not in model.failed_groups]
         due = leased if not model.is_stopped and self._is_queue_rate_unlimited() else []
@@ -103,7 +103,7 @@ class CorruptionRules(WorkerRules):
             (self._corrupt_statistics, None),
             (self._delete_due_time, list(model.scheduled.values())),
             (self._delete_held_due_time, held_behind_head),
-            (self._schedule_twice, list(model.held_messages.values())),
+            (self._schedule_twice, model.get_held_in_groups()),
             (self._add_orphaned_schedule, None),
             (self._add_corrupt_scheduled_data, None),
             (self._append_invalid_messages, groups),

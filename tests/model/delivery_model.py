@@ -111,6 +111,14 @@ class DeliveryModel(State):
         """Return the delayed messages that are now due, including those published with `hold`."""
         return [m for m in (*self.scheduled.values(), *self.held_messages.values()) if m.is_due]
 
+    def get_held_in_groups(self) -> list[Message]:
+        """Return the held messages, except for due ones that left before they were promoted."""
+        return [
+            message
+            for message in self.held_messages.values()
+            if message.group in self.groups and message in self.groups[message.group].messages
+        ]
+
     def cancel(self, message_id: str) -> str:
         """Cancel a delayed message, whether or not it was published with `hold`."""
         message = self.scheduled.get(message_id) or self.held_messages.get(message_id)

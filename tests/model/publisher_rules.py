@@ -227,9 +227,7 @@ class PublisherRules(BaseRules):
     ) -> None:
         """Cancel or reschedule a message, even if it is already due."""
         groups, delayed = self.model.groups, self._get_delayed_messages()
-        heads = [
-            message for message in delayed if message.hold and groups[message.group].head is message
-        ]
+        heads = [m for m in self.model.get_held_in_groups() if groups[m.group].head is m]
         message = pick([*delayed, *heads, *heads], target_index)
         if is_due and not message.is_due:
             self._make_due(message)

@@ -175,6 +175,25 @@ def test_model_steps_call_every_script_of_a_plain_queue(
     assert not missing, f"add steps that call these scripts: {sorted(missing)}"
 
 
+def test_held_message_may_leave_before_it_is_promoted(machine_class: Callable[[], QueueMachine]):
+    machine = machine_class()
+    machine.transport.use_low_limits, machine.model.max_promoted = True, MAX_PROMOTED
+    backlog = [machine._make_message(GROUPS[0], due=FUTURE) for _ in range(3)]
+    held = machine._make_message(GROUPS[1], due=FUTURE, hold=True, expires="passed")
+    machine._publish([*backlog, held])
+    machine._make_all_due([*backlog, held])
+    machine.min_wakeup_tier = NO_TIER
+    machine.claim(worker=WORKERS[0], min_tier=0, visibility_days=1, lose_reply=False)
+    assert held.id in machine.model.held_messages
+    assert held.group not in machine.model.groups
+
+    machine.change_schedule(target_index=2, due="cancel", is_due=False, lose_reply=False)
+    machine.check_state()
+    machine.corrupt_data(action_index=0, target_index=0)
+    machine.check_state()
+    machine.teardown()
+
+
 def test_deferred_messages_keep_the_tier_of_their_groups_first_message(
     machine_class: Callable[[], QueueMachine],
 ):
