@@ -293,6 +293,15 @@ def add_per_second(parser: CommandParser, help_text: str) -> None:
     parser.add_argument("--per-second", type=per_second, metavar="N", help=help_text)
 
 
+def add_background(parser: CommandParser) -> None:
+    """Add the --background option."""
+    parser.add_argument(
+        "--background",
+        action="store_true",
+        help="Submit a bulk job for a worker to run, and exit without waiting for it to finish.",
+    )
+
+
 def get_halted_selection(options: Options) -> HaltFilter:
     """Build a filter for halted groups. Either --all or a filter option is required."""
     selection = HaltFilter(**{name: options[name] for name in _HALT_FILTERS})

@@ -17,7 +17,7 @@ from django.test import Client
 from groupqueue import DeadLetterFilter, get_queue
 from groupqueue.core import calls
 from groupqueue.core.inspection import recent_dead_letters
-from groupqueue.management.subcommands import operator_actions
+from groupqueue.management.subcommands import dead_letters
 from groupqueue.reports import outbox_rows
 from groupqueue.transport.redis import RedisTransport
 from support.servers import wait_for_next_ms
@@ -95,7 +95,7 @@ def limit_checks(monkeypatch: pytest.MonkeyPatch, limit: int) -> None:
     monkeypatch.setattr("groupqueue.core.inspection.dead_letter_reader.DEAD_LETTERS_PER_CALL", 2)
     for module in ("admin.action_forms", "admin.pages.dead_letters"):
         monkeypatch.setattr(f"groupqueue.{module}.MAX_CHECKED", limit)
-    monkeypatch.setattr(operator_actions, "MAX_CHECKED", limit)
+    monkeypatch.setattr(dead_letters, "MAX_CHECKED", limit)
 
 
 def record_calls(monkeypatch: pytest.MonkeyPatch) -> list[str]:
@@ -260,7 +260,7 @@ def test_drop_says_how_to_delete_the_steps_that_it_frees(
 def test_drop_advises_several_commands_if_there_are_too_many_entries(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(operator_actions, "MAX_LISTED_ENTRIES", 3)
+    monkeypatch.setattr(dead_letters, "MAX_LISTED_ENTRIES", 3)
     fail_orders(shop, 1, 2)
     charges = get_entries(topic=CHARGE)
     fail_orders(shop, 3)

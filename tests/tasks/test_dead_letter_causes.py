@@ -15,7 +15,7 @@ from django.test import Client
 from groupqueue import get_queue
 from groupqueue.core import calls
 from groupqueue.core.inspection import recent_dead_letters
-from groupqueue.management.subcommands import operator_actions
+from groupqueue.management.subcommands import dead_letters
 from groupqueue.tasks import cancel
 from tests.management.conftest import run_cli
 from tests.reports.problem_site import Site
@@ -142,7 +142,7 @@ def test_advised_redrive_leaves_the_steps_of_another_deletion(
 def test_incomplete_check_is_reported_with_json(
     stream: Stream, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(operator_actions, "MAX_CHECKED", 10)
+    monkeypatch.setattr(dead_letters, "MAX_CHECKED", 10)
     stream.add_incident("charge", range(300))
 
     options = ("--topic", "tests.jobs.charge", "--background", "--yes", "--json")

@@ -32,7 +32,7 @@ SAMPLE_LIMITS = (
     "core.inspection.recent_dead_letters.MAX_READ_PER_CALL",
     "core.inspection.recent_dead_letters.MAX_SCANNED",
     "core.inspection.recent_dead_letters.MIN_SCANNED_PER_SHARD",
-    "management.subcommands.operator_actions.MAX_SCANNED",
+    "management.subcommands.dead_letters.MAX_SCANNED",
     "reports.effects.MAX_GROUP_CALLS",
     "reports.effects.MAX_HEADS",
     "reports.effects.MAX_NAMED",

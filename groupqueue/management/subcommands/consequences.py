@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 from groupqueue.actions.base import ActionResult, refuse_changed
@@ -55,6 +55,14 @@ def append_consequence(result: ActionResult, consequence: str) -> ActionResult:
     if not (result.succeeded and consequence):
         return result
     return replace(result, text=f"{result.text}\n{consequence}")
+
+
+def add_warnings(result: ActionResult, warnings: Iterable[str]) -> ActionResult:
+    """Add the warnings that aren't empty, unless the action changed nothing."""
+    if result.outcome in ("ok", "interrupted"):
+        for warning in filter(None, warnings):
+            result = result.with_warning(warning)
+    return result
 
 
 def join_lines(*lines: str) -> str:

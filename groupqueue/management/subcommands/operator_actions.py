@@ -5,9 +5,6 @@ The changes themselves are made by `groupqueue.actions`.
 
 from __future__ import annotations
 
-import contextlib
-import math
-from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -24,25 +21,18 @@ from groupqueue.actions import (
     topics,
 )
 from groupqueue.actions.base import ActionContext, ActionResult
-from groupqueue.common.command_lines import format_command_line
-from groupqueue.core.calls.common import MAX_LISTED_PER_CALL, chunked
-from groupqueue.core.inspection.dead_letter_ids import NO_ENTRY, get_cutoff
-from groupqueue.core.inspection.dead_letter_reader import DeadLetterRef
-from groupqueue.core.inspection.dead_letters import DeadLetterFilter
+from groupqueue.core.calls.common import MAX_LISTED_PER_CALL
 from groupqueue.core.inspection.error_summary import read_errors
 from groupqueue.core.inspection.halted_group_finder import HaltFilter
-from groupqueue.core.inspection.recent_dead_letters import MAX_SCANNED
 from groupqueue.core.inspection.topic_messages import read_unfinished
-from groupqueue.core.operations.dead_steps import MAX_CHECKED, DeadSteps, describe_orphans
 from groupqueue.core.operations.groups import count_purgeable, count_waiting
-from groupqueue.core.operations.redrive_guard import is_explicit
-from groupqueue.exceptions import GroupQueueError
 from groupqueue.management import arguments
 from groupqueue.management.base import Options, Subcommand, action_handler
 from groupqueue.management.output import excerpt, identifier, pluralize
 from groupqueue.management.subcommands.bulk_jobs import STOP_JOB
 from groupqueue.management.subcommands.consequences import (
     GROUPS_CONTINUE,
+    add_warnings,
     append_consequence,
     format_call,
     join_lines,
@@ -50,6 +40,7 @@ from groupqueue.management.subcommands.consequences import (
     perform,
     show_effect,
 )
+from groupqueue.management.subcommands.dead_letters import DROP, REDRIVE
 from groupqueue.management.subcommands.edit_payload import EDIT
 from groupqueue.management.subcommands.outbox import KEPT_ROWS, OUTBOX_DELETE, OUTBOX_RETRY, RELAY
 from groupqueue.management.subcommands.periodic import SCHEDULE
@@ -59,7 +50,6 @@ from groupqueue.management.subcommands.results import DROP_RESULTS
 from groupqueue.management.subcommands.runs import RUN_AGAIN
 from groupqueue.management.tables import MAX_LOOKUP_CALLS
 from groupqueue.queues import Queue
-from groupqueue.reports import later_steps
 from groupqueue.reports.effects import (
     Effect,
     GroupEffects,
@@ -71,7 +61,6 @@ from groupqueue.reports.effects import (
 from groupqueue.reports.outbox_rows import describe_unsent
 from groupqueue.reports.topic_details import describe_unfinished
 
-MAX_LISTED_ENTRIES = 2000
 _PURGED_GROUP_CONTINUES = (
     "Delayed messages, and others that join the group later, will run unless it is paused."
 )
@@ -121,7 +110,7 @@ def _cancel_topic(context: ActionContext, options: Options) -> ActionResult:
         context, "cancel", options["topic"], per_second=per_second, until=until
     )
     unsent = describe_unsent(context.queue.name, options["topic"])
-    return _add_warnings(append_consequence(result, GROUPS_CONTINUE), [unsent])
+    return add_warnings(append_consequence(result, GROUPS_CONTINUE), [unsent])
 
 
 @action_handler
@@ -188,128 +177,6 @@ def _reschedule(context: ActionContext, options: Options) -> ActionResult:
     reschedule = partial(scheduled_messages.reschedule, context, options["id"], **due)
     effect = read_arrival(context.queue, look_up(context.queue, options["id"], ""))
     return perform(effect, options, reschedule)
-
-
-@action_handler
-def _redrive(context: ActionContext, options: Options) -> ActionResult:
-    selection = arguments.get_dead_letter_selection(options)
-    to_tail, per_second = options["to_tail"], options["per_second"]
-    # A job reports the steps whose failure may not have run, but not those that were picked.
-    is_left_to_job = options["background"] and not selection.entries
-    warnings = [] if is_left_to_job else _warn_about_redrive(context.queue, selection)
-    if options["background"]:
-        job = bulk.submit_job(context, "redrive", selection, to_tail=to_tail, per_second=per_second)
-        return _add_warnings(job, warnings)
-    result = bulk.redrive(context, selection, to_tail=to_tail, per_second=per_second)
-    result = _add_warnings(result, warnings)
-    if "until" in result.data and not (result.warnings or options["json"]):
-        with contextlib.suppress(GroupQueueError):  # The redrive itself has succeeded.
-            return append_consequence(result, _advise_on_rest(context.queue, result))
-    return result
-
-
-def _warn_about_redrive(queue: Queue, selection: DeadLetterFilter) -> list[str]:
-    steps = later_steps.read_steps(queue, selection, only_passing=True)
-    orphans = later_steps.find_orphans(queue, steps, is_explicit=is_explicit(selection))
-    picked = later_steps.warn_about_picked(steps) if is_explicit(selection) else []
-    return [describe_orphans(orphans), *picked]
-
-
-def _advise_on_rest(queue: Queue, redrive: ActionResult) -> str:
-    """Say what to do with the dead letters that a redrive didn't select."""
-    set_aside = DeadLetterFilter(reason="group")
-    page = queue.dead_letters(set_aside, limit=1, scan_limit=MAX_SCANNED)
-    if page.letters:
-        command = format_command_line(queue.name, "redrive --reason group")
-        advice = f"To redrive the steps that were set aside behind failures, run `{command}`."
-        if orphans := later_steps.find_orphans(queue, later_steps.read_steps(queue, set_aside)):
-            deletion = (
-                f"If it never ran, delete those steps first: {_advise_deletion(queue, orphans)}"
-            )
-            advice += f" {describe_orphans(orphans)} {deletion}"
-        return advice
-    option = f"--until {redrive.data['until']}"
-    if "upto" in redrive.data:
-        option = f"--cutoff {redrive.data['upto']}"
-    if page.total > MAX_SCANNED:  # The older ones may include such steps.
-        return f"The option `{option}` excludes the redriven messages that fail again."
-    command = format_command_line(queue.name, f"drop {option}")
-    return (
-        f"To delete the queue's remaining dead letters, run `{command}`."
-        " If a redriven message fails again, that command will not delete it."
-    )
-
-
-@action_handler
-def _drop(context: ActionContext, options: Options) -> ActionResult:
-    selection = arguments.get_dead_letter_selection(options).before(options.get("confirmed_until"))
-    selection = replace(selection, cutoff=selection.cutoff or options.get("confirmed_cutoff"))
-    warning = ""
-    newest, steps = options.get("checked_steps", (None, None))
-    if steps is None or newest != context.queue.dead_letters(limit=1):  # Changed since the prompt.
-        steps = _read_dropped_steps(context.queue, selection, options)
-    if freed := steps.find_waiting():
-        are_all_set_aside = steps.are_all_set_aside(freed)
-        redrive = _advise_redrive(context.queue, freed, are_all_set_aside=are_all_set_aside)
-        deletion = _advise_deletion(context.queue, freed, are_all_set_aside=are_all_set_aside)
-        warning = (
-            f"{later_steps.warn_about_freed(freed, is_exact=steps.is_complete)} If those were run"
-            " again or done in another way, redrive the later steps with"
-            f" {redrive}. Otherwise, delete them too: {deletion}"
-        )
-    if options["background"]:
-        result = bulk.submit_job(context, "drop", selection)
-    else:
-        result = bulk.drop(context, selection)
-    if not (freed or steps.is_complete):
-        warning = later_steps.describe_unchecked()
-        if not options["json"]:
-            return append_consequence(result, warning)
-    return _add_warnings(result, [warning])
-
-
-def _read_dropped_steps(queue: Queue, selection: DeadLetterFilter, options: Options) -> DeadSteps:
-    if options["all"]:  # No step remains.
-        return DeadSteps((), (), is_complete=True)
-    reads_all = not (selection.entries or selection.since or options["background"])
-    max_scanned = math.inf if reads_all else MAX_CHECKED
-    return later_steps.read_steps(queue, selection, max_scanned=max_scanned, only_waiting=True)
-
-
-def _advise_redrive(queue: Queue, refs: Sequence[DeadLetterRef], *, are_all_set_aside: bool) -> str:
-    """Return the commands that redrive some followers, but not those of other failures."""
-    entries = [ref.entry for ref in sorted(refs, key=lambda ref: ref.order)]
-    command = f"redrive --cutoff {get_cutoff(entries)}"  # So that they can't pass another failure.
-    if are_all_set_aside:
-        return f"`{format_command_line(queue.name, f'{command} --reason group')}`"
-    return ", then ".join(
-        f"`{format_command_line(queue.name, command, *chunk)}`"
-        for chunk in chunked(entries, MAX_LISTED_ENTRIES)
-    )
-
-
-def _advise_deletion(
-    queue: Queue, refs: Sequence[DeadLetterRef], *, are_all_set_aside: bool = False
-) -> str:
-    """Say how to delete some followers, but not those of other failures."""
-    # The last steps come first, so that no command frees those of the next one.
-    entries = [ref.entry for ref in sorted(refs, key=lambda ref: ref.order, reverse=True)]
-    if are_all_set_aside:
-        options = f"--reason group --cutoff {get_cutoff(entries)}"
-        return f"run `{format_command_line(queue.name, f'drop {options}')}`."
-    commands = (
-        f"`{format_command_line(queue.name, 'drop', *chunk)}`"
-        for chunk in chunked(entries, MAX_LISTED_ENTRIES)
-    )
-    return f"run {', then '.join(commands)}."
-
-
-def _add_warnings(result: ActionResult, warnings: Iterable[str]) -> ActionResult:
-    """Add the warnings that aren't empty, unless the action changed nothing."""
-    if result.outcome in ("ok", "interrupted"):
-        for warning in filter(None, warnings):
-            result = result.with_warning(warning)
-    return result
 
 
 def _read_start(queue: Queue, options: Options) -> Effect:
@@ -415,27 +282,6 @@ def _cancel_topic_prompt(queue: Queue, options: Options) -> str:
     return join_lines(counts, unsent, GROUPS_CONTINUE, released, question)
 
 
-def _drop_prompt(queue: Queue, options: Options) -> str:
-    selection = arguments.get_dead_letter_selection(options)
-    newest = queue.dead_letters(limit=1)
-    if not newest.total:
-        options["confirmed_cutoff"] = NO_ENTRY
-        return ""
-    options["confirmed_until"] = newest.until
-    options["confirmed_cutoff"] = bulk.get_shard_cutoff(queue)
-    steps = _read_dropped_steps(queue, selection, options)
-    options["checked_steps"] = (newest, steps)
-    warning = "" if steps.is_complete else later_steps.describe_unchecked()
-    if freed := steps.find_waiting():
-        warning = later_steps.warn_about_freed(freed, is_exact=steps.is_complete)
-        warning += " The result will say how to redrive or delete the later steps."
-    return join_lines(
-        f"The queue has {pluralize(newest.total, 'dead letter')}.",
-        warning,
-        f"Delete the selected dead letters ({bulk.describe_filter(selection)})?",
-    )
-
-
 # Arguments -----------------------------------------------------------------------------
 
 
@@ -524,32 +370,9 @@ def _add_reschedule_arguments(parser: CommandParser) -> None:
     )
 
 
-def _add_background(parser: CommandParser) -> None:
-    parser.add_argument(
-        "--background",
-        action="store_true",
-        help="Submit a bulk job for a worker to run, and exit without waiting for it to finish.",
-    )
-
-
 def _add_resume_arguments(parser: CommandParser) -> None:
     arguments.add_halted_selection(parser)
-    _add_background(parser)
-
-
-def _add_drop_arguments(parser: CommandParser) -> None:
-    arguments.add_dead_letter_selection(parser)
-    _add_background(parser)
-
-
-def _add_redrive_arguments(parser: CommandParser) -> None:
-    _add_drop_arguments(parser)
-    arguments.add_per_second(parser, "Redrive at most N messages per second on average.")
-    parser.add_argument(
-        "--to-tail",
-        action="store_true",
-        help="Add the messages to the end of their groups instead of the front.",
-    )
+    arguments.add_background(parser)
 
 
 WRITE_SUBCOMMANDS = (
@@ -637,12 +460,7 @@ WRITE_SUBCOMMANDS = (
         add_arguments=_add_release_arguments,
         get_prompt=_release_prompt,
     ),
-    Subcommand(
-        name="redrive",
-        help="Move dead letters back to their groups.",
-        handle=_redrive,
-        add_arguments=_add_redrive_arguments,
-    ),
+    REDRIVE,
     Subcommand(
         name="purge",
         help="Delete the waiting messages of a group, or of the whole queue.",
@@ -650,13 +468,7 @@ WRITE_SUBCOMMANDS = (
         add_arguments=_add_purge_arguments,
         get_prompt=_purge_prompt,
     ),
-    Subcommand(
-        name="drop",
-        help="Delete dead letters.",
-        handle=_drop,
-        add_arguments=_add_drop_arguments,
-        get_prompt=_drop_prompt,
-    ),
+    DROP,
     Subcommand(
         name="cancel",
         help="Cancel a waiting message, or ask a running task to stop.",
