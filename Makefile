@@ -264,7 +264,6 @@ $(VENV)/.with-release: PACKAGES = --group release
 $(VENV)/.with-%: REQUIREMENTS = --constraint constraints.txt $(PACKAGES)
 $(VENV)/.with-%: pyproject.toml constraints.txt scripts/bootstrap $(NEW_VENV)
 	@{ sh scripts/bootstrap "$(PYTHON)" $(VENV) \
-		$(if $(findstring testing,$(PACKAGES)),&& sh scripts/check-compiler $(RUN)) \
 		&& echo "Installing the $* dependencies into $(VENV) ..." \
 		&& { { test -x $(VENV)/bin/uv || $(PIP_INSTALL) uv; } \
 			&& $(VENV)/bin/uv pip install --quiet --python $(RUN) $(REQUIREMENTS) \

@@ -71,13 +71,13 @@ def test_only_intel_macs_keep_the_last_cryptography_with_a_wheel_for_them() -> N
     assert Version(read_pins(python, "Linux")["cryptography"]).major > 48
 
 
-@pytest.mark.parametrize(("python", "has_wheel"), [("3.11", True), ("3.14", True), ("3.15", False)])
-def test_embedded_extra_only_installs_lupa_from_a_wheel(python: str, *, has_wheel: bool) -> None:
+@pytest.mark.parametrize("python", PYTHON_VERSIONS)
+def test_embedded_extra_installs_lupa_on_windows(python: str) -> None:
     requirements = parse_requirements(
         PROJECT["optional-dependencies"]["embedded"], python, "Windows"
     )
 
-    assert ("lupa" in {requirement.name for requirement in requirements}) is has_wheel
+    assert "lupa" in {requirement.name for requirement in requirements}
 
 
 def find_installed(system: str) -> set[str]:

@@ -23,14 +23,6 @@ case "$*" in
     *cpu_count*) echo 2 ;;
 esac
 """
-# A stand-in for Python 3.15 without lupa, which has a wheel only if WHEEL is set.
-PYTHON_WITHOUT_LUPA = f"""#!/bin/sh
-case "$*" in
-    *">= (3, 15)"* | *"import lupa") exit 1 ;;
-    "-m pip"*) test -n "$WHEEL" ;;
-    *) exec "{sys.executable}" "$@" ;;
-esac
-"""
 OTHER_PROJECT = {
     "CELERY_BROKER_URL": "other",
     "DATABASE_URL": "other",
@@ -104,21 +96,6 @@ def test_missing_python_is_an_error_and_spares_the_environment(clone: Path) -> N
     assert result.returncode != 0
     assert "'python3.99' was not found" in result.stderr
     assert (clone / ".venv/.with-test").exists()
-
-
-@pytest.mark.parametrize(
-    ("compiler", "wheel", "status"), [("true", "", 0), ("missing", "1", 0), ("missing", "", 1)]
-)
-def test_missing_compiler_is_reported_in_one_line(
-    tmp_path: Path, compiler: str, wheel: str, status: int
-) -> None:
-    write_program(tmp_path / "python", PYTHON_WITHOUT_LUPA)
-    script = ROOT / "scripts/check-compiler"
-
-    result = run_with_programs(tmp_path, "sh", script, "./python", CC=compiler, WHEEL=wheel)
-
-    assert result.returncode == status
-    assert ["C compiler" in line for line in result.stderr.splitlines()] == [True] * status
 
 
 @pytest.mark.slow
