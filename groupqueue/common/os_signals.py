@@ -15,6 +15,8 @@ from groupqueue.common.system import system
 
 SignalHandler = Callable[..., Any]
 
+DUPLICATE_SIGTERM_SECONDS = 0.5
+
 _ALL_SIGNALS = _signal.valid_signals()
 _installed: dict[signal.Signals, SignalHandler] = {}
 
@@ -50,6 +52,14 @@ def handle_signals_until_exit(callback: SignalHandler) -> None:
         for signum in system.get_stop_signals():
             signal.signal(signum, callback)
         atexit.register(_ignore_signals)
+
+
+def is_duplicate_sigterm(seconds_since_first: float) -> bool:
+    """Return whether a SIGTERM belongs to the same request to stop as the first signal.
+
+    Wrappers such as `uv run` forward a signal even if it was sent to their whole process group.
+    """
+    return seconds_since_first < DUPLICATE_SIGTERM_SECONDS
 
 
 def _ignore_signals() -> None:

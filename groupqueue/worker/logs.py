@@ -362,6 +362,16 @@ class InterruptedMessage(NamedTuple):
     """Whether its lease had been lost before the exit."""
 
 
+def log_forced_exit(subject: str, signal_name: str) -> None:
+    """Log that a second signal has ended the graceful shutdown of a worker or of one process."""
+    log.warning(
+        "%s received a second stop signal (%s); exiting without waiting for running handlers",
+        subject,
+        signal_name,
+        extra=get_log_fields("worker_stopping", None, reason=signal_name),
+    )
+
+
 def log_interrupted(running: Sequence[InterruptedMessage]) -> None:
     """Log the first few interrupted messages, and the number of the others."""
     for delivery, seconds, is_lost in running[:MAX_LOGGED_INTERRUPTIONS]:

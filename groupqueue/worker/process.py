@@ -22,7 +22,7 @@ from django.apps import apps
 from django.db import connections
 
 from groupqueue import conf, handlers, registry, signals
-from groupqueue.common.os_signals import install_signal_handler
+from groupqueue.common.os_signals import install_signal_handler, is_duplicate_sigterm
 from groupqueue.common.service_threads import ServiceThread
 from groupqueue.common.system import system
 from groupqueue.core import calls
@@ -53,7 +53,12 @@ from groupqueue.worker.exit_codes import (
 from groupqueue.worker.lease_renewal import LeaseRenewer, expire_leases
 from groupqueue.worker.lease_table import LeaseTable
 from groupqueue.worker.leases import PREPARING, Source
-from groupqueue.worker.logs import OutageLoggers, configure_logging, omit_stop_record
+from groupqueue.worker.logs import (
+    OutageLoggers,
+    configure_logging,
+    log_forced_exit,
+    omit_stop_record,
+)
 from groupqueue.worker.options import ClaimShares, WorkerOptions
 from groupqueue.worker.process_limits import RecyclingLimits
 from groupqueue.worker.scoreboard import NO_FILE, Scoreboard
@@ -268,8 +273,16 @@ class WorkerProcess:
 
     def _listen_for_commands(self, commands: FileIO) -> None:
         """Pass the supervisor's commands and the OS's stop signals to `_process_commands`."""
+        first_sigterm_at: float | None = None
 
         def queue_signal(number: int, _frame: object) -> None:
+            nonlocal first_sigterm_at
+            if number == signal.SIGTERM:
+                now = time.monotonic()  # The thread that obeys the signal may only get to it later.
+                if first_sigterm_at is None:
+                    first_sigterm_at = now
+                elif is_duplicate_sigterm(now - first_sigterm_at):
+                    return
             # Only queue the signal, because it can interrupt any code.
             self._commands.put(signal.Signals(number).name)
 
@@ -455,6 +468,7 @@ class WorkerProcess:
                 self._is_reserved.set()
             elif command == "SIGTERM":
                 if has_seen_sigterm and not self._options.ignore_repeated_sigterm:
+                    log_forced_exit("Worker process", command)
                     self._shutdown.force()
                 has_seen_sigterm = True
                 self._shutdown.drain(reason=command)

@@ -31,6 +31,8 @@ from tests.worker.traces import TIMEOUT_SECONDS, Trace, Traces, wait_until
 ALL_GATES = "every"
 NO_POLLING = {"groupqueue.worker.dispatch.shard_client.MAX_IDLE_SECONDS": 3600}
 """Disables idle polling, so that only a wake-up signal or a due time wakes a worker."""
+COUNT_EVERY_SIGTERM = {"groupqueue.common.os_signals.DUPLICATE_SIGTERM_SECONDS": 0}
+"""Makes a second SIGTERM force the exit, however soon it follows the first."""
 REPOSITORY = Path(__file__).parents[2]
 
 

@@ -10,7 +10,7 @@ import pytest
 from groupqueue.management.commands.run_group_workers import Command
 from groupqueue.worker.supervisor.main import EXIT_GRACE_SECONDS, REAPER_TIMEOUT_SECONDS
 from tests.markdown import DOCS, blocks, section
-from tests.worker.harness import Worker, WorkerHarness
+from tests.worker.harness import COUNT_EVERY_SIGTERM, Worker, WorkerHarness
 
 HEROKU_GRACE_SECONDS = 30
 [PROCFILE] = blocks(section(DOCS / "operations/managed-services.md", "Heroku"), "text")
@@ -21,6 +21,7 @@ NO_TIMEOUT = ("--shutdown-timeout", 3600)
 
 def start_and_stop_repeatedly(harness: WorkerHarness, *options: object) -> Worker:
     """Start a worker with a running handler, then send SIGTERM to all its processes three times."""
+    harness.config.constants |= COUNT_EVERY_SIGTERM
     harness.config.constants |= {"groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS": 0.1}
     harness.publish("gate")
     worker = harness.start_worker(*OPTIONS, *options)

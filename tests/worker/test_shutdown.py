@@ -20,7 +20,7 @@ from support.servers import Server
 from tests.core.sample_messages import CONTENT, LEASE
 from tests.platforms import requires_linux
 from tests.worker.fork_server import FULL_SHUTDOWN_ENV_VAR
-from tests.worker.harness import Worker, WorkerHarness
+from tests.worker.harness import COUNT_EVERY_SIGTERM, Worker, WorkerHarness
 from tests.worker.traces import wait_until
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
@@ -66,6 +66,7 @@ def assert_drains_then_exits(
 def test_first_signal_starts_graceful_shutdown_and_second_releases_leases(
     harness: WorkerHarness, number: signal.Signals
 ) -> None:
+    harness.config.constants |= COUNT_EVERY_SIGTERM
     worker = harness.start_worker("--concurrency", 2)
 
     assert_drains_then_exits(harness, worker, lambda: worker.signal(number))
@@ -76,6 +77,7 @@ def test_first_signal_starts_graceful_shutdown_and_second_releases_leases(
     )
     worker.wait_for_logged("Recovered 1 group")
     assert "1 processed, 0 failed, 0 restarts" in worker.printed
+    assert f"second stop signal ({number.name})" in worker.log
     assert "Traceback" not in worker.log
 
 
@@ -84,12 +86,41 @@ def test_first_signal_starts_graceful_shutdown_and_second_releases_leases(
 def test_signal_sent_to_whole_process_group_counts_as_one_signal(
     harness: WorkerHarness, number: signal.Signals
 ) -> None:
+    harness.config.constants |= COUNT_EVERY_SIGTERM
     worker = harness.start_worker("--processes", 2)
 
     assert_drains_then_exits(harness, worker, lambda: worker.signal_all(number), processes=2)
 
     assert worker.wait() == 0
     assert "Traceback" not in worker.log
+
+
+@pytest.mark.parametrize("options", [(), ("--reload",)])
+@pytest.mark.failure_mode(row=35)
+def test_duplicate_sigterm_lets_the_handler_finish(
+    harness: WorkerHarness, options: tuple[str, ...]
+) -> None:
+    harness.config.constants |= {
+        "groupqueue.common.os_signals.DUPLICATE_SIGTERM_SECONDS": 3600,
+        "groupqueue.worker.services.heartbeats.HEARTBEAT_SECONDS": 0.1,
+    }
+    harness.publish("gate")
+    worker = harness.start_worker("--shutdown-timeout", 3600, *options)
+    harness.wait_for_started()
+
+    for _ in range(3):
+        worker.signal_all(signal.SIGTERM)
+        # Signals that are sent too close together are merged.
+        since = harness.snapshot().taken_at
+        harness.wait_until(
+            lambda snapshot, since=since: all(view.seen_at > since for view in snapshot.workers),
+            "a heartbeat or the worker's exit",
+        )
+    harness.open_gate()
+
+    assert worker.wait() == 0
+    assert harness.backlog() == 0
+    assert "second stop signal" not in worker.log
 
 
 # Under a shell and as PID 1 ---------------------------------------------------------------
@@ -100,6 +131,7 @@ def test_signal_sent_to_whole_process_group_counts_as_one_signal(
 def test_worker_started_by_a_shell_shuts_down_gracefully(
     harness: WorkerHarness,
 ) -> None:
+    harness.config.constants |= COUNT_EVERY_SIGTERM
     # Signal the whole group, as service managers do. The first signal kills the shell.
     script = '"$@"; echo "the shell has something to do afterwards"'
     worker = harness.start_worker("--concurrency", 2, launcher=("sh", "-c", script, "sh"))
@@ -134,6 +166,7 @@ handler("orphan")(lambda delivery: os.system("true &"))
 def test_worker_running_as_pid_1_shuts_down_gracefully(
     harness: WorkerHarness,
 ) -> None:
+    harness.config.constants |= COUNT_EVERY_SIGTERM
     pid_1_launcher = get_pid_1_launcher()
     if pid_1_launcher is None:
         pytest.skip("requires permission to create a PID namespace")
@@ -162,6 +195,7 @@ def test_worker_running_as_pid_1_shuts_down_gracefully(
 def test_sigterm_to_child_restarts_only_that_process(
     harness: WorkerHarness,
 ) -> None:
+    harness.config.constants |= COUNT_EVERY_SIGTERM
     harness.publish("gate", "finished", gate="first")
     harness.publish("gate", "unfinished")
     worker = harness.start_worker("--concurrency", 2)
@@ -181,6 +215,7 @@ def test_sigterm_to_child_restarts_only_that_process(
     redelivered = harness.wait_for_started(2, group="unfinished")[1]
     assert redelivered.pid != first.pid
     assert (redelivered.deliveries, redelivered.crashes) == (1, 0)
+    worker.wait_for_logged("Worker process received a second stop signal (SIGTERM)")
     worker.wait_for_logged("INFO Worker process exited on SIGTERM; restarting")
     harness.wait_for_processes(3)
     harness.stop_workers()
@@ -262,6 +297,7 @@ def test_lost_lease_is_not_logged_as_released_at_shutdown(
 def test_second_signal_releases_leases_claimed_by_pending_fetch(
     harness: WorkerHarness,
 ) -> None:
+    harness.config.constants |= COUNT_EVERY_SIGTERM
     harness.configure(VISIBILITY_TIMEOUT=3600)
     harness.add_app("slow", SLOW_CLAIMS)
     harness.publish("note", "slow")

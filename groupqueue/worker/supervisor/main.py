@@ -28,7 +28,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from groupqueue.common.os_signals import handle_signals
+from groupqueue.common.os_signals import handle_signals, is_duplicate_sigterm
 from groupqueue.common.system import system
 from groupqueue.periodic import describe_schedules
 from groupqueue.registry.middleware import get_automatic_middleware
@@ -40,6 +40,7 @@ from groupqueue.worker.exit_codes import (
     FINAL_STOP_REASONS,
     RECYCLING,
 )
+from groupqueue.worker.logs import log_forced_exit
 from groupqueue.worker.options import WorkerOptions
 from groupqueue.worker.supervisor import hang_detection, prometheus_multiprocess
 from groupqueue.worker.supervisor.child_process import ChildProcess
@@ -119,7 +120,9 @@ class Supervisor:
         """The commands that have been broadcast to stop the whole worker."""
         self._exit_at = math.inf
         """The monotonic time by which the worker should have exited."""
-        self._signals_seen = 0
+        self._first_signal_at: float | None = None
+        self._forcing_signal = ""
+        """The name of a later signal that forces the exit."""
         self._changed_file: Path | None = None
         self._started_at = 0.0
         # Signals and child exits write to this pipe, so that one select() covers every event.
@@ -154,7 +157,8 @@ class Supervisor:
                 self._wait_for_reaper()
         self._summary.seconds = time.monotonic() - self._started_at
         # A stop signal takes precedence over a reload.
-        self._summary.should_reload = self._changed_file is not None and not self._signals_seen
+        has_signal = self._first_signal_at is not None
+        self._summary.should_reload = self._changed_file is not None and not has_signal
         return self._summary
 
     def request_reload(self, changed_file: Path) -> None:
@@ -232,17 +236,16 @@ class Supervisor:
     # Signals and commands -------------------------------------------------------------------
 
     def _on_signal(self, number: int, *_: object) -> None:
-        """Only count the signal, because it may have interrupted a write to a child."""
-        if signal.Signals(number).name == "SIGHUP":  # Windows has no such constant.
-            # A closing terminal sends SIGHUP twice, and systemd can send it after SIGTERM.
-            can_force_stop = False
-        elif number == signal.SIGTERM:
-            can_force_stop = not self._options.ignore_repeated_sigterm
-        else:
-            can_force_stop = True
-        # The first signal drains the worker. Counting a second signal stops it immediately.
-        if self._signals_seen == 0 or can_force_stop:
-            self._signals_seen += 1
+        """Only record the signal, because it may have interrupted a write to a child."""
+        name, now = signal.Signals(number).name, time.monotonic()
+        if self._first_signal_at is None:
+            self._first_signal_at = now
+        elif name == "SIGTERM":
+            is_duplicate = is_duplicate_sigterm(now - self._first_signal_at)
+            if not (is_duplicate or self._options.ignore_repeated_sigterm):
+                self._forcing_signal = name
+        elif name != "SIGHUP":  # A closing terminal sends it twice, and systemd after SIGTERM.
+            self._forcing_signal = name
         self._wake()
 
     def _process_signals(self) -> None:
@@ -250,14 +253,16 @@ class Supervisor:
         # Draining has a time limit, which would end a debugging session.
         is_debugging = any(_is_debugging(child) for child in self._children)
         should_reload = self._changed_file is not None and not is_debugging
-        signals_seen = self._signals_seen  # Read once, so that "stop" never precedes "drain".
-        should_drain = signals_seen >= 1 or should_reload
+        forcing_signal = self._forcing_signal  # Read first, so that "stop" never precedes "drain".
+        has_signal = self._first_signal_at is not None
+        should_drain = has_signal or should_reload
         if should_drain and "drain" not in self._commands_sent:
-            if not signals_seen:
+            if not has_signal:
                 self._announce_reload()
             self.broadcast("drain")
-        if signals_seen >= 2 and "stop" not in self._commands_sent:
+        if forcing_signal and "stop" not in self._commands_sent:
             self.broadcast("stop")
+            log_forced_exit("Worker", forcing_signal)
 
     def _announce_reload(self) -> None:
         """Log the cause once, in place of each process's record of a shutdown."""

@@ -16,7 +16,7 @@ from groupqueue.core.messages import Lease, Leased
 from groupqueue.transport.connections import get_transport
 from groupqueue.worker.execution import preparation
 from tests.worker.databases import SQLite
-from tests.worker.harness import WorkerHarness
+from tests.worker.harness import COUNT_EVERY_SIGTERM, WorkerHarness
 from tests.worker.local_worker import LocalWorker
 from tests.worker.traces import Trace
 
@@ -307,6 +307,7 @@ def test_batches_are_limited_by_max_messages_and_batch_options(
 def test_shutdown_acks_finished_messages_and_releases_the_rest(
     batching: WorkerHarness,
 ) -> None:
+    batching.config.constants |= COUNT_EVERY_SIGTERM
     heads = {}
     for topic in ("gate", "gate.async"):
         note = topic.replace("gate", "note")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import selectors
+import signal
 import time
 from collections.abc import Iterator
 from typing import Any
@@ -177,3 +178,24 @@ def test_crash_log_lists_the_first_groups_and_counts_the_others(
     [record] = caplog.records
     assert vars(record)["groups"] == ["a", "b"]
     assert record.getMessage().endswith("and 1 more")
+
+
+@pytest.mark.parametrize(
+    ("signals_by_time", "commands"),
+    [
+        ({0: "SIGTERM", 0.4: "SIGTERM"}, ["drain"]),
+        ({0: "SIGINT", 0.4: "SIGTERM"}, ["drain"]),
+        ({0: "SIGTERM", 0.4: "SIGTERM", 0.6: "SIGTERM"}, ["drain", "stop"]),
+        ({0: "SIGINT", 0.1: "SIGINT"}, ["drain", "stop"]),
+    ],
+)
+def test_only_a_sigterm_soon_after_the_first_signal_is_a_duplicate(
+    supervisor: main.Supervisor, signals_by_time: dict[float, str], commands: list[str]
+) -> None:
+    with mock.patch.object(main, "time") as clock:
+        for now, name in signals_by_time.items():
+            clock.monotonic.return_value = now
+            supervisor._on_signal(signal.Signals[name])
+            supervisor._process_signals()
+
+    assert supervisor._commands_sent == commands
