@@ -209,15 +209,24 @@ def test_guests_do_not_wait_for_each_other() -> None:
     assert get_group(customer_id=7, order_id=1) == get_group(customer_id=7, order_id=2)
 
 
-@pytest.mark.parametrize("fault", FAULTS)
-def test_cancelling_the_later_step_first(define: Define, fault: str) -> None:
-    service = Service(fault)
-    shop = define_shop(define, Remedy({"max_attempts": 1}), service)
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+@pytest.mark.parametrize(
+    "options", [{"max_attempts": 1}, {"backoff": (3600, 3600)}], ids=["halted", "retrying"]
+)
+def test_cancelling_the_later_step_first(
+    define: Define, options: Any, *, is_rolled_back: bool
+) -> None:
+    service = Service("charge")
+    shop = define_shop(define, Remedy(options), service)
     results = [shop.charge.enqueue(), shop.ship.enqueue()]
-    if fault == "charge":
-        run_queues()
+    run_queues()  # The charge fails, and the shipment waits behind it.
 
-    make_request(lambda: list(map(cancel, reversed(results))), is_rolled_back=fault == "rollback")
+    def cancel_steps() -> None:
+        for result in reversed(results):
+            assert cancel(result)
+            run_queues()  # A worker can claim a step between two cancellations.
+
+    make_request(cancel_steps, is_rolled_back=is_rolled_back)
     run_to_the_end()
 
     assert not service.effects
