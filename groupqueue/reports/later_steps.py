@@ -1,4 +1,7 @@
-"""Tell an operator what a redrive or deletion does to the steps that wait behind a failure."""
+"""Tell an operator what a redrive or deletion does to the steps that wait behind a failure.
+
+See core/operations/redrive_guard.py for the terms.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +18,8 @@ from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.operations.dead_steps import DeadSteps, read_dead_steps
 from groupqueue.core.text_formatting import printable
 from groupqueue.queues import Queue
+
+MAX_NAMED_GROUPS = 20
 
 
 def read_steps(
@@ -53,7 +58,7 @@ def find_orphans(
 
 
 def warn_about_picked(steps: DeadSteps) -> list[str]:
-    """Say which steps a redrive would have left if the operator hadn't picked their entries."""
+    """Say which steps a redrive would have held if the operator hadn't picked their entries."""
     picked = steps.find_passing(time.time() * 1000)
     passing = _(
         "Steps that will run without an earlier step, which stays a dead letter: %(count)s, such as"
@@ -66,10 +71,8 @@ def warn_about_picked(steps: DeadSteps) -> list[str]:
     return [_fill(passing, picked.followers), _fill(expired, picked.expired)]
 
 
-def describe_staying(steps: DeadSteps, *, is_explicit: bool = False) -> str:
+def describe_staying(steps: DeadSteps, held: Sequence[DeadLetterRef], now_ms: float) -> str:
     """Say which steps stay dead letters after a redrive."""
-    now_ms = time.time() * 1000
-    held = [] if is_explicit else steps.find_held(now_ms)
     held_text = _("Left out, because they wait for an earlier step: %(count)s.")
     if any(ref.expires_ms <= now_ms for ref in held):
         held_text = _(
@@ -101,11 +104,50 @@ def warn_about_freed(freed: Sequence[DeadLetterRef], *, is_exact: bool) -> str:
     return _fill(text, freed, is_exact=is_exact)
 
 
+def warn_about_drop(steps: DeadSteps, *, is_submitted: bool) -> str:
+    """Say how many later steps a deletion in the admin frees, and what to do with them."""
+    freed = steps.find_waiting()
+    if not freed:
+        return ""
+    sentences = [
+        warn_about_freed(freed, is_exact=steps.is_complete),
+        _(
+            "If those were never done, delete the later steps too. If those were run again or done"
+            " in another way, redrive the later steps."
+        ),
+    ]
+    groups = sorted({ref.group for ref in freed})
+    if len(groups) == 1 and steps.is_complete:
+        sentences.append(_("To find them, filter Dead letters by that group."))
+    elif steps.are_all_set_aside(freed):
+        sentences.append(_("To find them, filter Dead letters by the reason “group”."))
+    else:
+        names = printable(", ".join(groups[:MAX_NAMED_GROUPS]))
+        sentences.append(
+            _("To find them, filter Dead letters by each of these groups: %s.") % names
+        )
+        if len(groups) > MAX_NAMED_GROUPS or not steps.is_complete:
+            sentences.append(_advise_on_other_groups(is_submitted=is_submitted))
+    return " ".join(sentences)
+
+
 def describe_unchecked() -> str:
     """Say that a deletion may free steps that its check didn't reach."""
     return _(
         "Not all dead letters were checked for later steps. If there are any, a redrive will run"
         " them without the deleted ones."
+    )
+
+
+def _advise_on_other_groups(*, is_submitted: bool) -> str:
+    if is_submitted:  # `drop` can only list the steps behind the dead letters that it deletes.
+        return _(
+            "For the other groups, filter by the reason “group”, and check each group's page: that"
+            " list can include steps that still wait for another failure."
+        )
+    return _(
+        "To list those of the other groups too, don't delete here, but with the command"
+        " “group_queues drop”."
     )
 
 

@@ -18,14 +18,15 @@ from groupqueue import DeadLetterFilter, get_queue
 from groupqueue.core import calls
 from groupqueue.core.inspection import recent_dead_letters
 from groupqueue.management.subcommands import dead_letters
-from groupqueue.reports import outbox_rows
+from groupqueue.reports import later_steps, outbox_rows
+from groupqueue.reports.glossary import REASONS
 from groupqueue.transport.redis import RedisTransport
 from support.servers import wait_for_next_ms
 from tests.admin.conftest import admin_url, get_page
 from tests.admin.html_parser import Form, Page
 from tests.durable.conftest import relay
 from tests.management.conftest import Terminal, run_cli
-from tests.markdown import DOCS, blocks
+from tests.markdown import DOCS, blocks, section
 from tests.tasks.conftest import Define
 from tests.tasks.operated_shop import SOURCE, Shop, answer, pass_two_hours
 
@@ -272,6 +273,66 @@ def test_drop_advises_several_commands_if_there_are_too_many_entries(
     assert (follow_recipe("--all"), work(shop)) == ("", {3: STEPS})
 
 
+@one_and_three_shards
+@pytest.mark.parametrize("action", ["drop", "redrive"])
+def test_advised_commands_fit_a_command_line(shop: Shop, action: str) -> None:
+    with transaction.atomic():
+        shop.jobs.charge.enqueue(1)
+        for _ in range(500):
+            shop.jobs.pack.enqueue(1)
+        shop.jobs.ship.enqueue(1)
+    fail_orders(shop, 2)
+
+    advice = run_cli("drop", *get_entries(topic=CHARGE, group="order-1"), "--yes").stderr
+
+    assert max(map(len, advice.splitlines())) < 8191
+    assert re.findall(r"group_queues (\w+)", advice) == ["drop", "drop", "redrive", "redrive"]
+    if action == "drop":
+        follow_deletion(advice)
+    else:
+        for command in re.findall(r"group_queues (redrive [^`]*)`", advice):
+            assert run_cli(*shlex.split(command)).code == 0
+        assert work(shop) == {1: ["pack"] * 500 + ["ship"]}
+    assert (follow_recipe("--all"), work(shop)) == ("", {2: STEPS})
+
+
+def test_redrive_advises_deleting_freed_steps_before_redriving_the_rest(shop: Shop) -> None:
+    fail_orders(shop, 1, 2)
+    get_queue().drop(DeadLetterFilter(topic=CHARGE, group="order-1"))
+
+    advice = run_cli("redrive", "--topic", CHARGE).stdout
+    for command in re.findall(r"group_queues ([^`]*)`", advice):
+        run_cli(*shlex.split(command.replace("drop", "drop --yes")))
+
+    assert work(shop) == {2: STEPS}
+
+
+@one_and_three_shards
+def test_background_redrive_says_that_a_failure_was_deleted(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fail_orders(shop, 1, 2)
+    get_queue().drop(DeadLetterFilter(topic=CHARGE, group="order-1"))
+
+    assert f"{DELETED}: 2" in run_cli("redrive", "--all", "--background").stderr
+    limit_checks(monkeypatch, 2)
+    assert "group_queues jobs" in run_cli("redrive", "--all", "--background").stdout
+
+
+def test_delete_names_the_groups_whose_steps_it_frees(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fail_orders(shop, 1, 2, 3)
+    charges = get_entries(topic=CHARGE)
+    fail_orders(shop, 4)
+
+    assert "groups: order-1, order-2, order-3." in get_selection_form(shop, "drop", charges).text
+    monkeypatch.setattr(later_steps, "MAX_NAMED_GROUPS", 2)
+    form = get_selection_form(shop, "drop", charges)
+    assert "groups: order-1, order-2." in form.text
+    assert "group_queues drop" in form.text
+
+
 def test_advice_after_running_an_expired_charge_again_ships_the_order(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -288,7 +349,7 @@ def test_advice_after_running_an_expired_charge_again_ships_the_order(
     warning = run_cli(*shlex.split(deletion), "--yes").stderr
     [redrive] = re.findall(r"group_queues (redrive [^`]*)`", warning)
 
-    assert re.search(f"If those were run again.*{redrive}`. Otherwise, delete", warning)
+    assert re.search(f"never done.* drop .*\n.*were run again.*{redrive}`", warning)
     assert run_cli(*shlex.split(redrive)).code == 0
     assert work(shop) == {1: ["ship"]}
 
@@ -321,9 +382,11 @@ def test_only_the_deletion_of_a_middle_step_warns(shop: Shop) -> None:
 
 
 def test_recipe_names_the_reasons_that_it_omits() -> None:
-    text = (DOCS / "operations/dead-letters.md").read_text()
+    recipe = section(DOCS / "operations/dead-letters.md", "Redriving")
+    named = set(re.findall(r"`(?:--reason )?(\w+)`", recipe))
 
-    assert all(f"`{reason}`" in text for reason in ("timeout", "poison", "rejected", "retry_for"))
+    # The recipe must not run a skipped charge, and only a halt has the reason "redriven".
+    assert REASONS.keys() - named == {"skipped", "redriven"}
 
 
 @pytest.mark.parametrize("options", [(), ("--to-tail",)])
@@ -626,6 +689,58 @@ def test_errors_shows_the_cause_behind_many_later_steps(
     summary = run_cli("errors", "--json").document["dead_letters"]
     assert CHARGE in {kind["name"] for kind in summary["kinds"]}
     assert (summary["letters_seen"] <= 16, summary["is_complete"]) == (True, orders == 5)
+
+
+def follow_counts(shop: Shop) -> list[tuple[str, str]]:
+    """Return each linked count on Errors, and the label of the Delete button that it leads to."""
+    page = get_page(shop.client, admin_url("errors")).html
+    pattern = rf'href="({re.escape(admin_url("dead"))}\?[^"]+)"[^>]*>(?:<[^>]+>|\s|and)*(\d+)'
+    return [
+        (count, re.findall(r"Delete \d+", shop.client.get(html.unescape(url)).text)[0])
+        for url, count in re.findall(pattern, page)
+    ]
+
+
+@pytest.mark.parametrize("shows_errors", [True, False])
+def test_counts_on_errors_lead_to_exactly_what_they_count(
+    shop: Shop, settings: Any, *, shows_errors: bool
+) -> None:
+    options = {"SHOW_ERRORS": shows_errors, "SHOW_PAYLOADS": shows_errors}
+    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"] | options}
+    fail_orders(shop, 1, 2, 3)
+    assert sorted(follow_counts(shop)) == [("3", "Delete 3"), ("6", "Delete 6")]
+
+    get_queue().drop(DeadLetterFilter(topic=CHARGE, group="order-1"))
+    assert follow_counts(shop) == [("2", "Delete 2")]
+
+    get_queue().drop(DeadLetterFilter(topic=CHARGE))
+    assert follow_counts(shop) == [("3", "Delete 3")] * 2
+
+
+def test_later_steps_have_no_link_if_some_were_not_scanned(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fail_orders(shop, 1)
+    fail_single_steps(shop, 4)
+    shop.order(2)
+    shop.work("pack")
+    limit_scans(monkeypatch, 2)
+
+    assert follow_counts(shop) == [("1", "Delete 1")]
+
+
+def test_redrive_dialog_names_only_the_steps_that_will_run(shop: Shop) -> None:
+    fail_orders(shop, 1, 2)
+    assert "will return" not in shop.form("redrive", "dead", reason="group").text
+    run_cli("redrive", "--topic", CHARGE, "--group", "order-2")
+    shop.work()
+
+    form = shop.form("redrive", "dead", reason="group")
+
+    assert re.findall(r"\w+\(\d\)|\d more", form.text) == ["pack(2)", "ship(2)"]
+    assert "wait for an earlier step: 2" in form.text
+    shop.submit(form)
+    assert work(shop) == {2: ["pack", "ship"]}
 
 
 def test_reason_for_leaving_steps_is_not_hidden(shop: Shop, settings: Any) -> None:

@@ -54,7 +54,7 @@ def summary_table(summary: DeadLetterSummary, context: PageContext) -> Table:
         note = _("Scanned the newest %(scanned)s of %(total)s dead letters.") % counts
         if summary.has_gap:
             note = _("Scanned %(scanned)s of %(total)s dead letters.") % counts
-        if summary.kinds:
+        if any(not kind.selects_others for kind in summary.kinds):
             note += " " + _("Follow a count to find or redrive older ones too.")
         if count := summary.unlisted_followers:
             text = _("Steps that waited behind other failures are only under Dead letters: %s.")
@@ -96,13 +96,24 @@ def error_cells(title: str, samples: Sequence[tuple[str, str]]) -> tuple[Cell, l
     return header, list(cells_by_text.values())
 
 
+def _get_followers_url(
+    kind: DeadLetterKind, summary: DeadLetterSummary, context: PageContext
+) -> str:
+    """Return the URL that lists exactly a kind's followers, or "" if there is none."""
+    set_aside = sum(ref.reason == "group" for ref in summary.scanned)
+    is_exact = summary.is_complete and set_aside == len(kind.followers)
+    return context.url("dead", reason="group") if is_exact else ""
+
+
 def _row(kind: DeadLetterKind, summary: DeadLetterSummary, context: PageContext) -> Row:
     selection, name = kind.selection, kind.latest.message.name
     criteria = {key: getattr(selection, key) for key in ("topic", "error", *KIND_PARAMS)}
     params = {key: value for key, value in criteria.items() if value is not None}
+    # The list has a button that deletes all of its matches.
+    link = "" if kind.selects_others else context.url("dead", **params)
     cells = (
         context.topic_cell(name),
-        formatting.count(len(kind.letters), warn=True, link=context.url("dead", **params)),
+        formatting.count(len(kind.letters), warn=True, link=link),
         formatting.ago(kind.first_at),
         formatting.ago(kind.latest.died_at),
     )
@@ -123,7 +134,7 @@ def _row(kind: DeadLetterKind, summary: DeadLetterSummary, context: PageContext)
             "and %s later steps that were waiting behind it",
             count,
         )
-        link = context.url("dead", reason="group")
+        link = _get_followers_url(kind, summary, context)
         samples.append(Cell(text % formatting.format_number(count), link=link))
     buttons = []
     # Only the list of dead letters can tell what has become of an unscanned failure.

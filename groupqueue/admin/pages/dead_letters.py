@@ -15,7 +15,6 @@ from groupqueue import conf
 from groupqueue.actions.base import ActionContext
 from groupqueue.actions.bulk import record_export
 from groupqueue.admin import formatting, payload_display
-from groupqueue.admin.action_forms import warn_about_drop
 from groupqueue.admin.components import (
     Block,
     Button,
@@ -290,13 +289,13 @@ def redrive_button(
     description = _("Redrive all matching dead letters")
     if "entry" in selection:
         description = ngettext("Redrive this dead letter", "Redrive these dead letters", total or 0)
-    confirmation = ngettext(
-        "%s will return to the front of its group, with its attempts reset.",
-        "%s will return to the front of their groups, and run in their original order.",
-        total or 0,
-    ) % _name_letters(examples, total, context)
     is_explicit = "upto" not in selection
-    staying = later_steps.describe_staying(steps, is_explicit=is_explicit)
+    now_ms = time.time() * 1000
+    held = [] if is_explicit else steps.find_held(now_ms)
+    confirmation = _describe_redriven(
+        examples, total, {ref.entry for ref in held}, context, is_complete=steps.is_complete
+    )
+    staying = later_steps.describe_staying(steps, held, now_ms)
     orphans = later_steps.find_orphans(context.queue, steps, is_explicit=is_explicit)
     button = Button(
         action="redrive",
@@ -328,7 +327,7 @@ def drop_button(
         description = _("Delete these dead letters")
     confirmation = _("%s will be deleted, and can't be redriven afterwards.")
     confirmation %= _name_letters(examples, total, context)
-    warning = warn_about_drop(steps)
+    warning = later_steps.warn_about_drop(steps, is_submitted=False)
     may_free = any(has_steps(letter.group, letter.message.id) for letter in examples)
     if may_free and not (warning or steps.is_complete or skips_caveat):
         confirmation += f" {later_steps.describe_unchecked()}"
@@ -341,6 +340,32 @@ def drop_button(
         hidden=_get_job_fields(selection, total),
     )
     return with_warning(button, warning)
+
+
+def _describe_redriven(
+    examples: Sequence[DeadLetter],
+    total: int | None,
+    held_entries: set[str],
+    context: PageContext,
+    *,
+    is_complete: bool,
+) -> str:
+    """Name the selected dead letters that will run, which excludes the held ones."""
+    if held_entries:
+        if total is None or not is_complete:  # More may be held.
+            return _(
+                "The dead letters that aren't left out will return to the front of their groups,"
+                " and run in their original order."
+            )
+        total -= len(held_entries)
+        if total <= 0:
+            return _("None of these dead letters can be redriven yet.")
+        examples = [letter for letter in examples if letter.entry not in held_entries]
+    return ngettext(
+        "%s will return to the front of its group, with its attempts reset.",
+        "%s will return to the front of their groups, and run in their original order.",
+        total or 0,
+    ) % _name_letters(examples, total, context)
 
 
 def _name_letters(examples: Sequence[DeadLetter], total: int | None, context: PageContext) -> str:

@@ -54,6 +54,8 @@ class DeadLetterKind:
     """The exception's class, or an empty string if the error doesn't name one."""
     selection: DeadLetterFilter
     """A filter for this kind, which also matches the dead letters that weren't scanned."""
+    selects_others: bool
+    """Whether that filter may also match the followers of other failures."""
 
     @property
     def latest(self) -> DeadLetter:
@@ -112,7 +114,14 @@ def summarize_dead_letters(
     matches.sort(key=attrgetter("died_at"), reverse=True)
     ranked = group_by_kind(matches, attrgetter("message.name"), hide_text=hide_text)
     kinds = tuple(
-        _build_kind(letters, description, selection, followers, hide_text=hide_text)
+        _build_kind(
+            letters,
+            description,
+            selection,
+            followers,
+            hide_text=hide_text,
+            is_complete=not scan.has_more,
+        )
         for (_name, description), letters in ranked[start:][:limit]
     )
     return DeadLetterSummary(
@@ -163,6 +172,7 @@ def _build_kind(
     followers: Sequence[DeadLetter],
     *,
     hide_text: bool,
+    is_complete: bool,
 ) -> DeadLetterKind:
     latest = letters[0]
     selection = DeadLetterFilter(topic=latest.message.name, error=base.error)
@@ -170,6 +180,11 @@ def _build_kind(
         selection = replace(selection, origin=description)
     else:
         selection = replace(selection, error_kind=description)
+    selects_others = not is_complete and _is_follower(latest)
+    if not (selects_others or latest.origin):  # A follower has no origin.
+        entries = {letter.entry for letter in letters}
+        others = (letter for letter in followers if letter.entry not in entries)
+        selects_others = any(map(selection.lets_through, others))
     return DeadLetterKind(
         letters=letters,
         followers=find_followers(letters, followers),
@@ -177,6 +192,7 @@ def _build_kind(
         samples=tuple(pick_samples(letters)),
         exception=latest.origin.partition(" ")[0] or get_exception_class(latest.error),
         selection=selection,
+        selects_others=selects_others,
     )
 
 

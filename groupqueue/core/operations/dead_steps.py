@@ -1,6 +1,6 @@
 """Work out how a redrive or deletion affects the other steps among the dead letters.
 
-See redrive_guard.py for the terms *follower* and *cause*.
+See redrive_guard.py for the terms *follower*, *cause*, *held*, *passing* and *orphan*.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from groupqueue.core.inspection.dead_letters import (
     dead_letters_decoder,
 )
 from groupqueue.core.inspection.recent_dead_letters import read_after, scan_recent
-from groupqueue.core.operations.redrive_guard import find_left, is_explicit
+from groupqueue.core.operations.redrive_guard import find_held, is_explicit
 from groupqueue.core.shard_router import Shards
 from groupqueue.core.text_formatting import printable
 
@@ -96,28 +96,28 @@ class DeadSteps:
         waiting = []
         for group, selected in self.selected.items():
             if others := self.others.get(group):
-                left_anyway = set(find_left(others, (), now_ms=0))
-                held = find_left(others, selected, now_ms=0)
-                waiting += [ref for ref in held if ref not in left_anyway]
+                held_anyway = set(find_held(others, (), now_ms=0))
+                held = find_held(others, selected, now_ms=0)
+                waiting += [ref for ref in held if ref not in held_anyway]
         return waiting
 
     def find_held(self, now_ms: float) -> list[DeadLetterRef]:
-        """Return the selected steps that a `RedriveGuard` leaves."""
+        """Return the selected steps that a `RedriveGuard` holds."""
         return [
             ref
             for group, selected in self.selected.items()
-            for ref in find_left(selected, self.others.get(group, ()), now_ms)
+            for ref in find_held(selected, self.others.get(group, ()), now_ms)
         ]
 
     def find_passing(self, now_ms: float) -> Passing:
         """Return the selected steps that are only redriven if the operator picks their entries."""
         waiting = self.find_held(now_ms=0)
-        left_anyway = {
-            ref for refs in self.selected.values() for ref in find_left(refs, (), now_ms=0)
+        held_anyway = {
+            ref for refs in self.selected.values() for ref in find_held(refs, (), now_ms=0)
         }
         held_by_expiry = set(self.find_held(now_ms)).difference(waiting)
         return Passing(
-            followers=[ref for ref in waiting if ref not in left_anyway],
+            followers=[ref for ref in waiting if ref not in held_anyway],
             expired=sorted(ref for ref in held_by_expiry if ref.expires_ms <= now_ms),
         )
 

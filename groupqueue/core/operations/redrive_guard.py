@@ -1,7 +1,13 @@
 """Keep a redrive from running a step while the failure that it waited for is a dead letter.
 
-A *follower* is a dead letter that never failed itself: `dead_letter_group` set it aside behind a
-failed message, its *cause*.
+These terms apply wherever dead letters are steps:
+
+- A *follower* is a dead letter that never failed itself: `dead_letter_group` set it aside behind a
+  failed message, its *cause*.
+- A selected dead letter is *held* if a redrive must not move it: it waits for a step that stays a
+  dead letter, or it has expired and others wait for it. Results report these as `left`.
+- A *passing* step would be held, but is redriven because the operator has picked its entry.
+- An *orphan* is a follower whose cause is neither a dead letter nor recorded as redriven.
 """
 
 from __future__ import annotations
@@ -39,7 +45,7 @@ class RedriveGuard:
         selection: The redrive's filter. Entries without a cutoff are the operator's own choice, so
             only a new failure holds them back. The admin adds a cutoff to entries that it chose.
         newest_entry: The shard's newest dead letter when the redrive was requested.
-        left: Collects the dead letters that are left.
+        left: Collects the dead letters that are held.
     """
 
     def __init__(
@@ -81,7 +87,7 @@ class RedriveGuard:
         selected = [ref for ref in selected if staying.get(ref.message_id, ref).entry == ref.entry]
         for ref in selected:
             staying.pop(ref.message_id, None)
-        self.leave(find_left(selected, staying.values(), now_ms))
+        self.leave(find_held(selected, staying.values(), now_ms))
         if any(ref.cause_id for ref in selected):  # A redrive to the tail keeps the given order.
             selected.sort(key=attrgetter("order"))
         return [ref for ref in selected if ref not in self._left]
@@ -96,7 +102,7 @@ class RedriveGuard:
                     self._staying[letter.group][letter.message.id] = make_ref(letter)
 
 
-def find_left(
+def find_held(
     selected: Collection[DeadLetterRef], others: Collection[DeadLetterRef], now_ms: float
 ) -> list[DeadLetterRef]:
     """Return those of a group's selected dead letters that must stay as long as the others do.
@@ -109,7 +115,7 @@ def find_left(
     unvisited = {ref.message_id: ref for ref in refs}
     blocked_causes = {ref.message_id for ref in others}
     last_death_ms = 0  # Among the earlier dead letters that stay.
-    left = []
+    held = []
     for ref in refs:
         unvisited.pop(ref.message_id, None)
         must_stay = ref in expired
@@ -123,10 +129,10 @@ def find_left(
         if ref.message_id in selected_ids:
             if not must_stay:
                 continue
-            left.append(ref)
+            held.append(ref)
         blocked_causes.update((ref.message_id, ref.cause_id))
         last_death_ms = max(last_death_ms, ref.died_ms)
-    return left
+    return held
 
 
 def describe_left(left: Collection[DeadLetterRef], now_ms: float) -> str:

@@ -33,18 +33,20 @@ from groupqueue.management.subcommands.consequences import (
 from groupqueue.queues import Queue
 from groupqueue.reports import later_steps
 
-MAX_LISTED_ENTRIES = 2000
+MAX_LISTED_ENTRIES = 300
+"""How many entries one advised command lists. cmd.exe accepts 8,191 characters."""
 
 
 @action_handler
 def _redrive(context: ActionContext, options: Options) -> ActionResult:
     selection = arguments.get_dead_letter_selection(options)
     to_tail, per_second = options["to_tail"], options["per_second"]
-    # A job reports the steps whose failure may not have run, but not those that were picked.
-    is_left_to_job = options["background"] and not selection.entries
-    warnings = [] if is_left_to_job else _warn_about_redrive(context.queue, selection)
+    is_unchecked = options["background"] and _is_too_large_to_check(context.queue, selection)
+    warnings = [] if is_unchecked else _warn_about_redrive(context.queue, selection)
     if options["background"]:
         job = bulk.submit_job(context, "redrive", selection, to_tail=to_tail, per_second=per_second)
+        if is_unchecked and selection.reason in (None, "group") and not options["json"]:
+            job = append_consequence(job, _describe_unchecked_job(context.queue))
         return add_warnings(job, warnings)
     result = bulk.redrive(context, selection, to_tail=to_tail, per_second=per_second)
     result = add_warnings(result, warnings)
@@ -52,6 +54,18 @@ def _redrive(context: ActionContext, options: Options) -> ActionResult:
         with contextlib.suppress(GroupQueueError):  # The redrive itself has succeeded.
             return append_consequence(result, _advise_on_rest(context.queue, result))
     return result
+
+
+def _is_too_large_to_check(queue: Queue, selection: DeadLetterFilter) -> bool:
+    # A job reports orphans itself, but not the picked entries that pass a failure.
+    return not selection.entries and queue.dead_letters(limit=1).total > MAX_CHECKED
+
+
+def _describe_unchecked_job(queue: Queue) -> str:
+    return (
+        "There are too many dead letters to check here. If a step's failure was deleted, the step"
+        f" runs anyway, and `{format_command_line(queue.name, 'jobs')}` says so."
+    )
 
 
 def _warn_about_redrive(queue: Queue, selection: DeadLetterFilter) -> list[str]:
@@ -69,10 +83,9 @@ def _advise_on_rest(queue: Queue, redrive: ActionResult) -> str:
         command = format_command_line(queue.name, "redrive --reason group")
         advice = f"To redrive the steps that were set aside behind failures, run `{command}`."
         if orphans := later_steps.find_orphans(queue, later_steps.read_steps(queue, set_aside)):
-            deletion = (
-                f"If it never ran, delete those steps first: {_advise_deletion(queue, orphans)}"
-            )
-            advice += f" {describe_orphans(orphans)} {deletion}"
+            commands = _format_drops(queue, orphans)
+            deletion = _list_commands("If it never ran, delete those steps first", commands)
+            return join_lines(f"{describe_orphans(orphans)} {deletion}", advice)
         return advice
     option = f"--until {redrive.data['until']}"
     if "upto" in redrive.data:
@@ -90,28 +103,19 @@ def _advise_on_rest(queue: Queue, redrive: ActionResult) -> str:
 def _drop(context: ActionContext, options: Options) -> ActionResult:
     selection = arguments.get_dead_letter_selection(options).before(options.get("confirmed_until"))
     selection = replace(selection, cutoff=selection.cutoff or options.get("confirmed_cutoff"))
-    warning = ""
     newest, steps = options.get("checked_steps", (None, None))
     if steps is None or newest != context.queue.dead_letters(limit=1):  # Changed since the prompt.
         steps = _read_dropped_steps(context.queue, selection, options)
-    if freed := steps.find_waiting():
-        are_all_set_aside = steps.are_all_set_aside(freed)
-        redrive = _advise_redrive(context.queue, freed, are_all_set_aside=are_all_set_aside)
-        deletion = _advise_deletion(context.queue, freed, are_all_set_aside=are_all_set_aside)
-        warning = (
-            f"{later_steps.warn_about_freed(freed, is_exact=steps.is_complete)} If those were run"
-            " again or done in another way, redrive the later steps with"
-            f" {redrive}. Otherwise, delete them too: {deletion}"
-        )
+    warning = _advise_on_freed(context.queue, steps)
     if options["background"]:
         result = bulk.submit_job(context, "drop", selection)
     else:
         result = bulk.drop(context, selection)
-    if not (freed or steps.is_complete):
+    if not (warning or steps.is_complete):
         warning = later_steps.describe_unchecked()
         if not options["json"]:
             return append_consequence(result, warning)
-    return add_warnings(result, [warning])
+    return add_warnings(result, warning.split("\n"))
 
 
 def _read_dropped_steps(queue: Queue, selection: DeadLetterFilter, options: Options) -> DeadSteps:
@@ -122,32 +126,58 @@ def _read_dropped_steps(queue: Queue, selection: DeadLetterFilter, options: Opti
     return later_steps.read_steps(queue, selection, max_scanned=max_scanned, only_waiting=True)
 
 
-def _advise_redrive(queue: Queue, refs: Sequence[DeadLetterRef], *, are_all_set_aside: bool) -> str:
+def _advise_on_freed(queue: Queue, steps: DeadSteps) -> str:
+    """Say how to delete or redrive the steps that a deletion frees, with one command per line."""
+    freed = steps.find_waiting()
+    if not freed:
+        return ""
+    are_all_set_aside = steps.are_all_set_aside(freed)
+    return join_lines(
+        later_steps.warn_about_freed(freed, is_exact=steps.is_complete),
+        _list_commands(
+            "If the deleted steps were never done, delete the later steps too",
+            _format_drops(queue, freed, are_all_set_aside=are_all_set_aside),
+        ),
+        _list_commands(
+            "If the deleted steps were run again or done in another way, redrive the later steps",
+            _format_redrives(queue, freed, are_all_set_aside=are_all_set_aside),
+        ),
+    )
+
+
+def _list_commands(purpose: str, commands: Sequence[str]) -> str:
+    """Repeat the purpose for each command, because the first lines may scroll out of view."""
+    if len(commands) == 1:
+        return f"{purpose}: `{commands[0]}`"
+    return "\n".join(
+        f"{purpose} (command {number} of {len(commands)}): `{command}`"
+        for number, command in enumerate(commands, start=1)
+    )
+
+
+def _format_redrives(
+    queue: Queue, refs: Sequence[DeadLetterRef], *, are_all_set_aside: bool
+) -> list[str]:
     """Return the commands that redrive some followers, but not those of other failures."""
     entries = [ref.entry for ref in sorted(refs, key=lambda ref: ref.order)]
     command = f"redrive --cutoff {get_cutoff(entries)}"  # So that they can't pass another failure.
     if are_all_set_aside:
-        return f"`{format_command_line(queue.name, f'{command} --reason group')}`"
-    return ", then ".join(
-        f"`{format_command_line(queue.name, command, *chunk)}`"
-        for chunk in chunked(entries, MAX_LISTED_ENTRIES)
-    )
+        return [format_command_line(queue.name, f"{command} --reason group")]
+    chunks = chunked(entries, MAX_LISTED_ENTRIES)
+    return [format_command_line(queue.name, command, *chunk) for chunk in chunks]
 
 
-def _advise_deletion(
+def _format_drops(
     queue: Queue, refs: Sequence[DeadLetterRef], *, are_all_set_aside: bool = False
-) -> str:
-    """Say how to delete some followers, but not those of other failures."""
+) -> list[str]:
+    """Return the commands that delete some followers, but not those of other failures."""
     # The last steps come first, so that no command frees those of the next one.
     entries = [ref.entry for ref in sorted(refs, key=lambda ref: ref.order, reverse=True)]
     if are_all_set_aside:
-        options = f"--reason group --cutoff {get_cutoff(entries)}"
-        return f"run `{format_command_line(queue.name, f'drop {options}')}`."
-    commands = (
-        f"`{format_command_line(queue.name, 'drop', *chunk)}`"
-        for chunk in chunked(entries, MAX_LISTED_ENTRIES)
-    )
-    return f"run {', then '.join(commands)}."
+        command = f"drop --reason group --cutoff {get_cutoff(entries)}"
+        return [format_command_line(queue.name, command)]
+    chunks = chunked(entries, MAX_LISTED_ENTRIES)
+    return [format_command_line(queue.name, "drop", *chunk) for chunk in chunks]
 
 
 def _drop_prompt(queue: Queue, options: Options) -> str:
@@ -163,7 +193,7 @@ def _drop_prompt(queue: Queue, options: Options) -> str:
     warning = "" if steps.is_complete else later_steps.describe_unchecked()
     if freed := steps.find_waiting():
         warning = later_steps.warn_about_freed(freed, is_exact=steps.is_complete)
-        warning += " The result will say how to redrive or delete the later steps."
+        warning += " The result will say how to delete or redrive the later steps."
     return join_lines(
         f"The queue has {pluralize(newest.total, 'dead letter')}.",
         warning,
