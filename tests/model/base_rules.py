@@ -268,7 +268,8 @@ class BaseRules(RuleBasedStateMachine):
         arrival_us, free_us = map(int, self.redis.get(key).split())
         for group in self.model.with_subgroups(name):
             score = self.redis.zscore(self._key(f"ready:{group.tier}"), self._member(group))
-            if abs(score * 1000 - free_us) < 1:
+            lead_us = free_us - score * 1000
+            if -1 < lead_us < 1.5:  # A subgroup may be a microsecond ahead of its parent.
                 self._unpark(group)
         remaining_ms = arrival_us // 1000 - DAY_MS - int(self._now_ms())
         self.model.rate_usage[name] -= 1

@@ -65,6 +65,7 @@ def test_constants_match_their_python_counterparts():
 
     assert {name: parse_literal(value.text) for name, value in constants.items()} == {
         "FORGOTTEN_TTL_MS": 60_000,
+        "RETRY_LEAD_US": 1,
         "SLOW_TTL_SECONDS": "86400",
         "UNLIMITED_TURNS": UNLIMITED_TURNS,
         "MAX_SLOT_REST_MS": LONG_REST_SECONDS * 1000,

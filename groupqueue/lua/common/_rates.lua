@@ -6,6 +6,8 @@
 
 -- Takes the place of a group name for the limit of the whole queue.
 --@const WHOLE_QUEUE ""
+-- How much earlier than its parent a subgroup is due if it should get the next delivery; see get_deferral_ms.
+--@const RETRY_LEAD_US 1
 
 --@define parse_rate
 -- Parse a rate such as "6000000 1" into its interval (µs) and burst. Return nil if it is malformed or the
@@ -114,4 +116,45 @@ end
 --@include try_read
 local function get_next_allowed_us(shard, group)
   return string.match(try_read("GET", shard.prefix .. ":tat:" .. group) or "", " (%d+)$") or ""
+end
+
+--@define get_deferral_ms
+-- Return when a group or subgroup whose rate is used up is due again. Call get_allowance first.
+--
+-- A concurrent group and its subgroups wait for the same delivery, and the group wins a tie because its name sorts
+-- first. A subgroup that should go first is therefore due RETRY_LEAD_US earlier. A first retry always goes first, as
+-- there is at most one for each new message. Other subgroups can return indefinitely, so they only go first in half of
+-- the rate's intervals.
+--@include get_parent_group
+--@include get_snooze_member
+--@include try_read
+local GOLDEN_RATIO = 1.618033988749895
+
+-- Multiples of the golden ratio spread these intervals evenly, but without a period. With odd and even intervals, a
+-- busy worker that claims in every second one would always serve the same side.
+local function is_interval_for_retries(rate)
+  local interval_number = math.floor(rate.next_allowed_us / rate.interval_us)
+  return (interval_number * GOLDEN_RATIO) % 1 < 0.5
+end
+
+local function is_first_retry(shard, subgroup)
+  if try_read("HGET", shard.prefix .. ":attempts", subgroup) ~= "1" then return false end
+  -- A snooze doesn't count as an attempt.
+  local id = string.sub(subgroup, -ID_LENGTH)
+  return not try_read("ZSCORE", shard.prefix .. ":snoozed", get_snooze_member(shard, subgroup, id))
+end
+
+local function get_deferral_ms(shard, rate, group)
+  local is_subgroup = get_parent_group(group) ~= nil
+  local goes_first = is_subgroup and (is_interval_for_retries(rate) or is_first_retry(shard, group))
+  local lead_us = goes_first and RETRY_LEAD_US or 0
+  return (rate.next_allowed_us - lead_us) / 1000
+end
+
+--@define is_deferral
+-- Return whether a ready-set score comes from get_deferral_ms. It then matches the rate's time to the microsecond,
+-- which sets it apart from a backoff or a lease.
+local function is_deferral(due_ms, next_allowed_us)
+  local due_us = math.floor(due_ms * 1000 + 0.5)
+  return due_us == next_allowed_us or due_us + RETRY_LEAD_US == next_allowed_us
 end
