@@ -1,4 +1,4 @@
-"""The tasks in `release-6f19d62f.json`. Their names are stored there, so don't rename them."""
+"""The tasks of `store_steps.py`. Their names are in the stored data, so don't rename them."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Tests for compatibility with the dedup keys, errors and waiting retries that 0.7.0 stores.
+"""Tests for compatibility with the dedup keys, errors and waiting retries that 0.7 stores.
 
-`store_steps.py` (commit 6f19d62f) generated the data and describes each group.
+`store_steps.py` (commits 6f19d62f and 72fd171e) generated the data and describes each group.
 """
 
 from __future__ import annotations
@@ -25,13 +25,22 @@ from tests.promises import orders
 from tests.promises.stored import restore
 from tests.tasks import shop
 
-FILE = Path(__file__).with_name("release-6f19d62f.json")
-IDS: dict[str, str] = json.loads(FILE.read_text())["tasks"]
 QUEUES = ("default", "tasks", "jobs", "workers")
+
+
+@pytest.fixture(params=["6f19d62f", "72fd171e"])
+def file(request: pytest.FixtureRequest) -> Path:
+    return Path(__file__).with_name(f"release-{request.param}.json")
+
+
+@pytest.fixture
+def ids(file: Path) -> dict[str, str]:
+    return dict(json.loads(file.read_text())["tasks"])
 
 
 @pytest.fixture(autouse=True)
 def _restored(
+    file: Path,
     settings: Any,
     default_server: Server,
     default_client: redis.Redis,
@@ -40,7 +49,7 @@ def _restored(
     settings.GROUPQUEUE = {name: {"CONNECTION": default_server.url} for name in QUEUES}
     settings.GROUPQUEUE["default"]["DEDUP_BY"] = "key"
     monkeypatch.setattr(rejections, "_reported_ids", set())
-    restore(default_client, FILE)
+    restore(default_client, file)
 
 
 @pytest.mark.parametrize("queue", QUEUES)
@@ -48,27 +57,29 @@ def test_data_passes_the_integrity_check(queue: str) -> None:
     assert get_queue(queue).check_integrity().faults == ()
 
 
-def test_displaced_call_has_failed_and_is_not_the_other_task() -> None:
-    result = orders.charge.get_result(IDS["displaced"])
+def test_displaced_call_has_failed_and_is_not_the_other_task(ids: dict[str, str]) -> None:
+    result = orders.charge.get_result(ids["displaced"])
     assert (result.status, result.args, result.task.group) == ("FAILED", [2], "order:2")
     assert result.errors[-1].exception_class is DedupConflict
     assert not cancel(result)
 
     [failure] = run_until_empty().failures
 
-    assert (failure.outcome, failure.message_id) == ("rejected", IDS["displaced"])
+    assert (failure.outcome, failure.message_id) == ("rejected", ids["displaced"])
     assert isinstance(failure.error, DedupConflict)
-    assert (failure.error.dedup_key, failure.error.first_id) == ("event-1", IDS["original"])
+    assert (failure.error.dedup_key, failure.error.first_id) == ("event-1", ids["original"])
     assert sorted(shop.calls) == [("charge", 3), ("ship", 1)]
 
 
 @pytest.mark.parametrize("dedup_by", ["key", "content"])
-def test_repeats_are_duplicates_despite_the_digest_suffix(settings: Any, dedup_by: str) -> None:
+def test_repeats_are_duplicates_despite_the_digest_suffix(
+    ids: dict[str, str], settings: Any, dedup_by: str
+) -> None:
     default = settings.GROUPQUEUE["default"] | {"DEDUP_BY": dedup_by}
     settings.GROUPQUEUE = settings.GROUPQUEUE | {"default": default}
 
-    assert orders.ship.using(dedup_key="event-1").enqueue(1).id == IDS["original"]
-    assert publish("promises.step", 1, group="plain", dedup_key="event-2") == IDS["plain"]
+    assert orders.ship.using(dedup_key="event-1").enqueue(1).id == ids["original"]
+    assert publish("promises.step", 1, group="plain", dedup_key="event-2") == ids["plain"]
     assert get_queue().snapshot().counters["collisions"] == 1
 
 
@@ -80,28 +91,32 @@ def test_digest_suffix_reveals_another_task_or_group() -> None:
     assert get_queue().snapshot().counters["collisions"] == 3
 
 
-def test_overridden_group_is_not_reported_as_changed(caplog: pytest.LogCaptureFixture) -> None:
+def test_overridden_group_is_not_reported_as_changed(
+    ids: dict[str, str], caplog: pytest.LogCaptureFixture
+) -> None:
     run_until_empty()
 
-    result = orders.charge.get_result(IDS["overridden"])
+    result = orders.charge.get_result(ids["overridden"])
     assert (result.status, result.task.group) == ("SUCCESSFUL", "rush:3")
     assert "task_group_changed" not in [getattr(item, "action", "") for item in caplog.records]
 
 
-def test_expired_steps_are_listed_with_their_errors(default_client: redis.Redis) -> None:
+def test_expired_steps_are_listed_with_their_errors(
+    ids: dict[str, str], file: Path, default_client: redis.Redis
+) -> None:
     def read_latest_expiry() -> tuple[str, str, str]:
         [item] = json.loads(run_cli("errors", "--queue=tasks", "--json").stdout)["expired"]
         assert {"expired_at", "name", "topic"} <= set(item)
         return item["id"], item["group"], item["error"]
 
     default_client.flushdb()
-    restore(default_client, FILE, hours_ago=0.25)  # The resumed step has expired by now.
-    assert read_latest_expiry() == (IDS["expired"], "order:1", "ValueError: No funds.")
+    restore(default_client, file, hours_ago=0.25)  # The resumed step has expired by now.
+    assert read_latest_expiry() == (ids["expired"], "order:1", "ValueError: No funds.")
 
     run_until_empty("tasks")
 
     assert shop.calls == [("ship", 2)]
-    assert read_latest_expiry() == (IDS["resumed"], "order:2", "LookupError: No card.")
+    assert read_latest_expiry() == (ids["resumed"], "order:2", "LookupError: No card.")
 
 
 def test_waiting_retries_are_delivered_in_order_with_their_failures(
@@ -133,8 +148,8 @@ def test_waiting_retry_takes_a_turn() -> None:
     assert decode_waited_ms(row) > 0
 
 
-def test_repeated_errors_are_restored_from_their_digest() -> None:
-    errors = orders.charge.get_result(IDS["repeated"]).errors
+def test_repeated_errors_are_restored_from_their_digest(ids: dict[str, str]) -> None:
+    errors = orders.charge.get_result(ids["repeated"]).errors
 
     messages = ["No funds.", "No card.", "No funds.", "No funds."]
     assert [error.message for error in errors] == messages
