@@ -49,6 +49,8 @@ class QueueContents:
     message after the one before it has been deleted."""
     retentions_ms: dict[str, int | None] = field(default_factory=dict)
     """How long to keep the result of each message that is in Redis. None unless it is a task."""
+    topics: dict[str, str] = field(default_factory=dict)
+    """The topic or task of each message that is in Redis."""
     lost_groups: dict[str, set[str]] = field(default_factory=dict)
     """The groups with kept rows that Redis lacks, by database."""
     leftover_rows: dict[str, str] = field(default_factory=dict)
@@ -79,7 +81,7 @@ def read_contents(queue: Queue) -> QueueContents:
             rows_by_database[using] = unfinished_rows.read(queue.name, using)
     stored = _read_shards(queue)
 
-    contents = QueueContents(retentions_ms=stored.retentions_ms)
+    contents = QueueContents(retentions_ms=stored.retentions_ms, topics=stored.topics)
     for using, rows in rows_by_database.items():
         contents.dead_rows += rows.dead_count
         if not conf.get_config(queue.name).durable:
@@ -103,7 +105,7 @@ def purge_all(context: ActionContext, confirmed: QueueContents | None = None) ->
     try:
         _restore_lost_groups(queue, contents)
         purge.run()
-        remaining = _count_remaining(queue, purge.running_ids)
+        remaining = _count_remaining(queue, purge)
     except KeyboardInterrupt:
         return _record_interruption(context, deleted)
     except GroupQueueError:
@@ -131,6 +133,7 @@ class _Purge:
     def __init__(self, queue: Queue, contents: QueueContents) -> None:
         self.deleted = Counter[str]()
         """The number of messages by group."""
+        self.cancelled_ids: set[str] = set()
         self.running_ids: set[str] = set()
         self.unrestored_groups: set[str] = set()
         self._damaged_groups: dict[str, WrongKeyType] = {}
@@ -167,13 +170,17 @@ class _Purge:
                 groups[message_id] = group
         canceller = cancellation.Canceller()
         try:
-            purge_messages(self._queue, canceller, groups, self._contents.retentions_ms)
+            purge_messages(
+                self._queue, canceller, groups, self._contents.retentions_ms, self._contents.topics
+            )
         finally:
             for message_id, status in canceller.statuses.items():
                 self._finish(message_id, groups[message_id], CancelStatus(status))
 
     def _finish(self, message_id: str, group: str, status: CancelStatus) -> None:
         self._processed_ids.add(message_id)
+        if status.is_cancelled:
+            self.cancelled_ids.add(message_id)
         if status is CancelStatus.CANCELLED:
             self.deleted[group] += 1
         elif status is CancelStatus.LEASED:
@@ -191,6 +198,7 @@ def _read_shards(queue: Queue) -> QueueContents:
         message = decode_message(element, codec)
         found.messages[message.id] = Location(get_group_name(name), source)
         found.retentions_ms[message.id] = conf.get_result_ms(message.topic, message.payload)
+        found.topics[message.id] = message.name
 
     scan = partial(cancellation.scan_unfinished, visit=add)
     queue.run(run_unless_resharding(queue.shards, "purge", scan))
@@ -216,12 +224,17 @@ def _delete_leftover_row(queue: Queue, using: str, message_id: str) -> None:
         KeptRows(queue.name, using).delete([message_id])
 
 
-def _count_remaining(queue: Queue, running_ids: set[str]) -> dict[str, int]:
+def _count_remaining(queue: Queue, purge: _Purge) -> dict[str, int]:
     contents = read_contents(queue)
-    running = len(running_ids.intersection(contents.messages))
+    running = len(purge.running_ids.intersection(contents.messages))
+    # A message that was claimed during its topic's pause stays in its group until the lease ends.
+    leaving = sum(
+        location.source == "queued" and message_id in purge.cancelled_ids
+        for message_id, location in contents.messages.items()
+    )
     return {
         "running": running,
-        "other": len(contents.messages) - running,
+        "other": len(contents.messages) - running - leaving,
         # After a loss, a dead letter may only have its row.
         "dead_letters": max(queue.dead_letters(limit=1).total, contents.dead_rows),
     }

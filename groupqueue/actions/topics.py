@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import datetime
 import sys
+from dataclasses import replace
 
 from django.utils.translation import gettext as _
 
 from groupqueue.actions import bulk
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
+from groupqueue.core.calls.common import validate_per_second
 from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.message_validation import validate_topic
 from groupqueue.core.operations.bulk_jobs import JobKind
+from groupqueue.exceptions import InvalidArgument
 from groupqueue.handlers import get_handler
 from groupqueue.queues import Queue
 from groupqueue.reports.older_workers import describe_older_workers
@@ -53,6 +56,22 @@ def submit_job(
     warning = _check_spelling(context.queue, topic)
     result = bulk.submit_job(context, kind, selection, per_second=per_second)
     return result.with_warning(warning) if warning else result
+
+
+def pause_and_cancel(
+    context: ActionContext, topic: str, *, per_second: float | None, until: datetime.datetime | None
+) -> ActionResult:
+    """Pause a topic, so that none of its messages start, and submit the job that cancels them."""
+    validate_per_second(per_second)
+    paused = pause(replace(context, name="pause-topic"), topic)
+    try:
+        result = submit_job(context, "cancel", topic, per_second=per_second, until=until)
+    except InvalidArgument as error:  # There are too many jobs, or the queue is being resharded.
+        text = _("%(topic)s is paused, but nothing was cancelled: %(error)s")
+        return make_result("paused", text, topic=topic, error=error)
+    warnings = tuple(dict.fromkeys((*paused.warnings, *result.warnings)))
+    reminder = _("%s is paused. When the job is done, resume it on its page.") % topic
+    return replace(result, warnings=warnings).with_warning(reminder)
 
 
 def is_known(queue: Queue, topic: str) -> bool:

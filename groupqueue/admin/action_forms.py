@@ -23,11 +23,17 @@ from groupqueue.actions import (
     topics,
 )
 from groupqueue.actions.base import ActionContext, ActionResult
+from groupqueue.actions.unfinished_jobs import (
+    read_arrival_change,
+    read_group_change,
+    read_removal_change,
+)
 from groupqueue.admin.filter_params import parse_cutoff, parse_dead_letter_filter, parse_halt_filter
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.operations.bulk_jobs import JobKind
 from groupqueue.core.operations.dead_steps import MAX_CHECKED, DeadSteps, describe_orphans
+from groupqueue.core.operations.job_order import Change
 from groupqueue.core.operations.redrive_guard import is_explicit
 from groupqueue.exceptions import InvalidArgument
 from groupqueue.queues import Queue
@@ -148,6 +154,8 @@ class AdminAction(NamedTuple):
     """Whether to link the id in the action's result to a message's page. False for a job's id."""
     read_effect: Callable[[Queue, ActionForm], Effect] | None = None
     """Reads what the action would do now, to compare it with the form's `shown` field."""
+    read_change: Callable[[Queue, ActionForm], Change | None] | None = None
+    """Reads which messages the action would release, in case a job is still cancelling them."""
 
 
 def warn_about_drop(steps: DeadSteps) -> str:
@@ -255,7 +263,10 @@ def _topic_job_action(kind: JobKind) -> AdminAction:
     def submit(context: ActionContext, form: ActionForm) -> ActionResult:
         before = form.get_text("before") if kind == "cancel" else ""
         until = parse_cutoff(before) if before else None
-        return topics.submit_job(context, kind, form.topic, per_second=form.per_second, until=until)
+        per_second = form.per_second
+        if kind == "cancel" and form.get_text("pause"):
+            return topics.pause_and_cancel(context, form.topic, per_second=per_second, until=until)
+        return topics.submit_job(context, kind, form.topic, per_second=per_second, until=until)
 
     return AdminAction(submit, "act_in_bulk")
 
@@ -276,6 +287,18 @@ def _read_arrival(queue: Queue, form: ActionForm) -> Effect:
     return read_arrival(queue, _find_message(queue, form))
 
 
+def _read_group_change(queue: Queue, form: ActionForm) -> Change:
+    return read_group_change(queue, form.group)
+
+
+def _read_arrival_change(queue: Queue, form: ActionForm) -> Change:
+    return read_arrival_change(queue, _find_message(queue, form))
+
+
+def _read_removal_change(queue: Queue, form: ActionForm) -> Change | None:
+    return read_removal_change(queue, _find_message(queue, form))
+
+
 def _find_message(queue: Queue, form: ActionForm) -> MessageDetails:
     group = form.group or unquote(form.get_text("back_group"))
     message_id = form.get_required("id")
@@ -288,17 +311,23 @@ GROUP_ACTIONS: Actions = {
         lambda context, form: groups.pause(context, form.group, _reason_with_user(context))
     ),
     "resume": AdminAction(
-        lambda context, form: groups.resume(context, form.group), read_effect=_read_start
+        lambda context, form: groups.resume(context, form.group),
+        read_effect=_read_start,
+        read_change=_read_group_change,
     ),
     "retry": AdminAction(
         lambda context, form: groups.retry(context, form.group, form.message_id),
         follows_message=True,
         read_effect=_read_start,
+        read_change=_read_group_change,
     ),
-    "edit": AdminAction(_edit, "edit_payloads", follows_message=True),
+    "edit": AdminAction(
+        _edit, "edit_payloads", follows_message=True, read_change=_read_group_change
+    ),
     "skip": AdminAction(
         lambda context, form: groups.skip(context, form.group, form.message_id),
         read_effect=_read_skip,
+        read_change=_read_group_change,
     ),
     "rate": AdminAction(
         lambda context, form: queues.set_rate(
@@ -311,6 +340,7 @@ GROUP_ACTIONS: Actions = {
     "release": AdminAction(
         lambda context, form: groups.release(context, form.group, form.token),
         read_effect=lambda queue, form: GroupEffects(queue, form.group).release(),
+        read_change=_read_group_change,
     ),
     "purge": AdminAction(
         lambda context, form: groups.purge(context, form.group, form.get_required("upto")),
@@ -321,12 +351,18 @@ QUEUE_ACTIONS: Actions = {
     "stop": AdminAction(
         lambda context, _form: queues.stop(context, _reason_with_user(context)), "act_in_bulk"
     ),
-    "start": AdminAction(lambda context, _form: queues.start(context), "act_in_bulk"),
+    "start": AdminAction(
+        lambda context, _form: queues.start(context),
+        "act_in_bulk",
+        read_change=lambda _queue, _form: Change("release"),
+    ),
     "pause-topic": AdminAction(
         lambda context, form: topics.pause(context, form.topic), "act_in_bulk"
     ),
     "resume-topic": AdminAction(
-        lambda context, form: topics.resume(context, form.topic), "act_in_bulk"
+        lambda context, form: topics.resume(context, form.topic),
+        "act_in_bulk",
+        read_change=lambda _queue, form: Change("release", [form.topic]),
     ),
     "retry-topic": _topic_job_action("retry"),
     "cancel-topic": _topic_job_action("cancel"),
@@ -347,11 +383,14 @@ QUEUE_ACTIONS: Actions = {
         ),
         "act_in_bulk",
     ),
-    "reschedule": AdminAction(_reschedule, read_effect=_read_arrival),
+    "reschedule": AdminAction(
+        _reschedule, read_effect=_read_arrival, read_change=_read_arrival_change
+    ),
     "cancel": AdminAction(
         lambda context, form: cancellation.cancel(context, form.get_required("id"), form.group),
         "act_in_bulk",
         read_effect=_read_cancellation,
+        read_change=_read_removal_change,
     ),
     "run-again": AdminAction(
         _run_again, "act_in_bulk", follows_message=True, read_effect=_read_arrival

@@ -60,6 +60,9 @@ class Button:
     fields: Sequence[Field] = ()
     hidden: Mapping[str, str] = field(default_factory=dict)
     """Hidden fields to submit in addition to the queue, group and message. See `ActionForm`."""
+    choices: Sequence[tuple[str, str]] = ()
+    """The field name, if any, and the label of each submit button, if the dialog offers several.
+    The first is the recommended one."""
     is_safe: bool = False
     """Whether the button is harmless, and so isn't styled as dangerous despite its prompt."""
     is_primary: bool = False

@@ -40,6 +40,7 @@ from django.utils.translation import gettext as _
 from groupqueue import conf
 from groupqueue.actions.base import ActionContext, ActionResult, refuse_changed
 from groupqueue.actions.requests import is_repeated
+from groupqueue.actions.unfinished_jobs import refuse_overtaking
 from groupqueue.admin.action_forms import (
     GROUP_ACTIONS,
     QUEUE_ACTIONS,
@@ -214,9 +215,9 @@ class Views:
             self._admin.log_change(request, GroupQueue(name=target), result.text)
             if action.follows_message:
                 followed_id = result.data.get("id", form.message_id)
-        elif is_edit and (result is None or result.outcome == "changed"):
-            # Saving raised an error, or someone else has changed the payload. The user can try
-            # again, but a redirect would discard the draft.
+        elif is_edit and (result is None or result.outcome in ("changed", "unfinished job")):
+            # Saving raised an error, must wait for a job, or found a changed payload. The user can
+            # try again, but a redirect would discard the draft.
             return self._render_draft(request, form)
         elif result and result.data.get("is_unconfirmed"):
             return self._redirect_to_selection(name, form)
@@ -362,7 +363,14 @@ class Views:
 
 
 def _run_once(action: AdminAction, context: ActionContext, form: ActionForm) -> ActionResult:
-    """Run an action, unless its form was already submitted or its effect has changed."""
+    """Run an action, unless its form was already submitted or its effect has changed.
+
+    An action that would overtake a job is refused first, so that its form can be sent again.
+    """
+    if action.read_change:
+        read_change = partial(action.read_change, context.queue, form)
+        if refusal := refuse_overtaking(context.queue, read_change):
+            return refusal
     can_be_recognized = bool(form.get_text("request"))  # The pages of earlier releases lack this.
     if can_be_recognized and is_repeated(context, form.data):
         text = _(

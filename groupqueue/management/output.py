@@ -9,6 +9,7 @@ import contextlib
 import datetime
 import itertools
 import os
+import sys
 import unicodedata
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -59,6 +60,14 @@ def escaped_errors() -> Iterator[None]:
     except CommandError as error:
         error.args = (escape_output(str(error)),)
         raise
+
+
+def show_progress(progress: str, stream: Any = None) -> None:
+    """Overwrite the progress line if the stream, by default stderr, is a terminal."""
+    stream = stream or sys.stderr
+    if stream.isatty():
+        stream.write(f"\r\x1b[K{progress}")
+        stream.flush()
 
 
 def table(columns: Sequence[str], rows: Sequence[Sequence[Cell]], *, empty: str = "") -> str:

@@ -36,6 +36,8 @@ class AdministrationMixin(BaseQueue):
     def start(self) -> bool:
         """Restart a stopped queue.
 
+        If a job is cancelling messages, wait for it to end first, or they can run. See `submit`.
+
         Returns:
             False if the queue was not stopped, otherwise True.
         """
@@ -71,6 +73,8 @@ class AdministrationMixin(BaseQueue):
 
     def resume_topic(self, topic: str) -> bool:
         """Deliver a paused topic's messages again. Ticks that were skipped don't run.
+
+        If a job is cancelling messages, wait for it to end first, or they can run. See `submit`.
 
         Args:
             topic: A topic, or a task's dotted path.
@@ -118,6 +122,10 @@ class AdministrationMixin(BaseQueue):
 
     def submit(self, job: BulkJob) -> str:
         """Submit a bulk job for the workers to run in the background.
+
+        The other methods don't wait for the job. Before you start, resume, retry, redrive or delete
+        any of its messages, poll `jobs` until the job's `is_open` is false. To keep messages from
+        starting while a job cancels them, call `pause_topic` first.
 
         Args:
             job: The job. It only covers the halted groups or dead letters that exist now.

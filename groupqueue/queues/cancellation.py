@@ -150,6 +150,7 @@ def purge_messages(
     canceller: cancellation.Canceller,
     groups: Mapping[str, str],
     retentions_ms: Mapping[str, int | None],
+    topics: Mapping[str, str],
 ) -> None:
     """Cancel a batch of messages for a purge, which asks no running task to stop.
 
@@ -158,6 +159,7 @@ def purge_messages(
         canceller: Receives the status of each message, even if a later one raises an error.
         groups: The messages' groups by id, in the order in which to cancel them.
         retentions_ms: The `retention_ms` of the messages that were seen in Redis, by id.
+        topics: The topics or tasks of those messages, by id.
     """
     ids = list(filter(_is_valid_id, groups))
     find_rows = partial(_find_rows, queue.name, ids)
@@ -176,7 +178,10 @@ def purge_messages(
             targets.append(target)
 
     # Results for unsent tasks would copy the outbox's backlog to Redis, even beyond `maxmemory`.
-    requests = [target.request._replace(body=b"") for target in targets]
+    requests = [
+        target.request._replace(body=b"", topic=topics.get(target.request.id, ""))
+        for target in targets
+    ]
     try:
         queue.run(canceller.cancel(queue.shards, requests))
     finally:

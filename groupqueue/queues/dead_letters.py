@@ -79,6 +79,8 @@ class DeadLettersMixin(BaseQueue):
         Up to 100 dead letters per group are moved atomically. If a group has more, it is paused
         during the redrive, and stays paused if the redrive is interrupted.
 
+        If a job is deleting dead letters, wait for it to end first, or they can run. See `submit`.
+
         Args:
             filter: Selects the dead letters. Defaults to all.
             to_tail: Append the messages to the end of their groups instead.
@@ -115,6 +117,8 @@ class DeadLettersMixin(BaseQueue):
 
     def drop(self, filter: DeadLetterFilter) -> int:
         """Permanently delete dead letters.
+
+        If a job is redriving some, wait for it to end first, or they can be lost. See `submit`.
 
         Args:
             filter: Selects the dead letters.

@@ -33,6 +33,8 @@ class Form:
     button: str = ""
     text: str = ""
     """All of its text, including a dialog's."""
+    default_choice: dict[str, str] = field(default_factory=dict)
+    """The field that its first named submit button adds."""
 
     def name(self) -> str:
         """Return the action name, which is the last segment of the form's URL."""
@@ -126,6 +128,9 @@ class Page(HTMLParser):
                 attributes.get("action") or "", attributes.get("method") or "", self._section
             )
             self.forms.append(form)
+        elif tag == "button" and "form" in self._open and (name := attributes.get("name")):
+            form = self.forms[-1]
+            form.default_choice = form.default_choice or {name: attributes.get("value") or ""}
         elif tag in ("input", "select") and "form" in self._open:
             self.forms[-1].fields[attributes.get("name") or ""] = attributes.get("value") or ""
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from django.utils.translation import gettext as _
 
 from groupqueue.actions.bulk import describe_job
@@ -68,8 +70,7 @@ def _row(job: JobView, context: PageContext) -> Row:
                 hidden={"job": job.id, "back": "jobs"},
             ),
         )
-    return Row(
-        formatting.action_text(describe_job(request) if request else _("unknown")),
-        cells,
-        buttons,
-    )
+    heading = formatting.action_text(describe_job(request) if request else _("unknown"))
+    if request and request.kind == "cancel":  # That page has the button to resume the topic.
+        heading = replace(heading, link=context.url("topic", topic=request.filter.topic))
+    return Row(heading, cells, buttons)

@@ -202,12 +202,18 @@ def _cancel_button(details: TopicDetails, context: PageContext) -> Button:
     )
     released = describe_released(context.queue, topic, details.errors, get_call_formatter(context))
     unsent = describe_unsent(context.queue_name, topic)
+    warnings = [released] if released else []
+    choices = []
+    if not _is_paused(details):
+        warnings.append(_("Pause first, or calls can start before the worker has cancelled them."))
+        choices = [("pause", _("Pause and cancel")), ("", _("Cancel without pausing"))]
     return Button(
         action="cancel-topic",
         label=_("Cancel waiting messages"),
         description=_("Cancel all waiting messages of %s") % formatting.plain(topic).text,
         confirmation=f"{describe_unfinished(details.unfinished)} {warning} {unsent}".rstrip(),
-        warnings=[released] if released else [],
+        warnings=warnings,
+        choices=choices,
         fields=[rate_field(), reason_field()],
         hidden={
             "topic": quote(topic, safe=""),
@@ -217,10 +223,14 @@ def _cancel_button(details: TopicDetails, context: PageContext) -> Button:
     )
 
 
+def _is_paused(details: TopicDetails) -> bool:
+    return any(pause.topic == details.name for pause in details.pauses)
+
+
 def _buttons(details: TopicDetails) -> Iterator[Button]:
     hidden = {"topic": quote(details.name, safe=""), "back": "topic"}
     name = formatting.plain(details.name).text
-    if any(pause.topic == details.name for pause in details.pauses):
+    if _is_paused(details):
         label = _("Resume task") if details.is_task else _("Resume topic")
         yield Button(
             action="resume-topic",

@@ -258,12 +258,15 @@ def submit_job(prefix: str, job_id: str, definition: str, cutoff: str = "") -> S
     )
 
 
-def jobs(prefix: str, job_id: str, cursor: str, decode: Callable[[Reply], T]) -> ScriptCall[T]:
+def jobs(
+    prefix: str, job_id: str, cursor: str, decode: Callable[[Reply], T], *, only_open: bool = False
+) -> ScriptCall[T]:
     """Read a bulk job, or all bulk jobs if `job_id` is empty.
 
     For a single job, also read a page of the messages whose outcomes it tracks.
     """
-    return ScriptCall("jobs", prefix, (encode_name(job_id), cursor), decode, repeatable=True)
+    arguments = (encode_name(job_id), cursor, int(only_open))
+    return ScriptCall("jobs", prefix, arguments, decode, repeatable=True)
 
 
 def update_job(
@@ -275,10 +278,12 @@ def update_job(
     progress: str = "",
     error: str = "",
     messages: Sequence[tuple[str, str]] = (),
+    claim_ms: int | None = None,
 ) -> ScriptCall[str]:
     """Claim a job or record its progress.
 
     `messages` holds the (group, id) pairs of additional messages whose outcomes the job tracks.
+    A caller that sends no heartbeats keeps the job for `claim_ms`, and gives it up with 0.
 
     The result is "ok" if the worker may continue, "taken" if another worker has claimed the job, or
     "ended" if the job is over.
@@ -289,6 +294,7 @@ def update_job(
         state,
         progress,
         truncate_for_storage(error),
+        "" if claim_ms is None else claim_ms,
     ]
     for group, message_id in messages:
         arguments += (encode_name(message_id), encode_name(group))

@@ -46,6 +46,7 @@ class Cancellation(NamedTuple):
     may_be_merged: bool = False
     dedup_ms: int = 0
     asks_only: bool = False
+    topic: str = ""
 
 
 def record_task(
@@ -126,6 +127,7 @@ def cancel_message(
         int(request.may_be_merged),
         request.dedup_ms,
         int(request.asks_only),
+        encode_name(request.topic),
     )
     return ScriptCall(
         "cancel_message",

@@ -96,9 +96,10 @@ class JobView:
         id: The id returned by `Queue.submit()`.
         request: The job's definition, or None if this version of groupqueue cannot read it.
         state: "waiting" (for a worker), "running", "stopped" (by an operator), "done" or "failed".
-        total: Number of groups or dead letters selected. 0 until a worker starts the job.
-        done: Number processed so far.
-        failed: Number left unchanged because of an error, or behind a failed step.
+        total: Number of groups, messages or dead letters selected. 0 until the job starts.
+        done: Number processed so far. For "cancel", the number of messages cancelled.
+        failed: Number left unchanged because of an error, behind a failed step, or because it was
+            too late to cancel them.
         handled: Number of the affected messages that are known to have been handled.
         failed_again: Number of those messages that have failed or been dead-lettered again.
         waiting: Number of those messages that haven't been attempted yet.
@@ -179,6 +180,11 @@ class JobPage(NamedTuple):
 def read_jobs(prefix: str, job_id: str = "", cursor: str = "0") -> calls.ScriptCall[JobPage]:
     """Read the job with the given id, or all jobs if no id is given."""
     return calls.operations.jobs(prefix, job_id, cursor, _decode_page)
+
+
+def read_open_jobs(prefix: str) -> calls.ScriptCall[JobPage]:
+    """Read the jobs that haven't ended."""
+    return calls.operations.jobs(prefix, "", "0", _decode_page, only_open=True)
 
 
 def _current_entry_id(prefix: str) -> calls.ScriptCall[str]:

@@ -1,4 +1,4 @@
-"""Run a bulk job in a worker.
+"""Run a bulk job in a worker or a command.
 
 Restarting a job after a crash is safe, because groups and dead letters that were already processed
 no longer match its filter.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
@@ -45,6 +46,7 @@ from groupqueue.core.operations.bulk_planner import (
 )
 from groupqueue.core.operations.cancellation import Canceller, GetResultMs, find_messages
 from groupqueue.core.operations.dead_steps import describe_orphans, find_deleted
+from groupqueue.core.operations.job_order import find_predecessors
 from groupqueue.core.operations.redrive_guard import RedriveGuard, describe_left
 from groupqueue.core.shard_router import Shards
 from groupqueue.exceptions import GroupQueueError, ServerOutOfMemory, ServerUnavailable, WrongShards
@@ -59,6 +61,9 @@ MAX_TRACKING_SECONDS = 3600.0
 """How long a job waits for its resumed or redriven messages to be attempted."""
 MAX_BURST_SECONDS = 0.1
 """A batch of a job with a rate limit has no more than the work of this much time."""
+LEASE_WAITS_SECONDS = (0.25, 1.25)
+"""The waits before trying again to cancel a leased message, which its worker may yet give back."""
+_TOO_LATE = "Too late to cancel: %d. They had started, or were no longer in the queue."
 _SUBGROUP_SEPARATOR = SUBGROUP_SEPARATOR.decode(errors="surrogateescape")
 
 
@@ -88,6 +93,7 @@ def run_job(
     now: datetime.datetime | None = None,
     get_result_ms: GetResultMs = lambda _topic, _payload: None,
     dedup_ms: int = 0,
+    waits_for_outcomes: bool = True,
 ) -> Flow[None]:
     """Run a job unless another live worker has claimed it.
 
@@ -104,6 +110,7 @@ def run_job(
             job's messages.
         get_result_ms: Tells a job that cancels tasks how long to keep their results.
         dedup_ms: The queue's DEDUP_WINDOW, which the cancellation of a task must outlast.
+        waits_for_outcomes: Whether the job stays open until its messages have been attempted.
     """
     runner = _JobRunner(
         shards,
@@ -116,7 +123,7 @@ def run_job(
     )
     with contextlib.suppress(_JobLost):
         try:
-            yield from runner.run(now)
+            yield from runner.run(now, waits_for_outcomes=waits_for_outcomes)
         except TRANSIENT_ERRORS:
             yield from runner.log_changes()
             raise
@@ -158,6 +165,9 @@ class _JobRunner:
         self._guards: list[RedriveGuard] = []
         self._orphans: set[DeadLetterRef] = set()
         """The selected steps whose failure may not have run."""
+        self._leased: list[Cancellation] = []
+        """The messages to cancel that a worker had claimed. They aren't counted yet."""
+        self._too_late = 0
         self._failed_permanently = 0
         self._seconds_since_poll = 0.0
         self._definition: BulkJob | None = None
@@ -170,6 +180,7 @@ class _JobRunner:
 
         It is stored with the job's progress, so that it isn't lost if another worker takes over.
         """
+        self._stored_unlogged = 0
 
     def log_changes(self) -> Flow[None]:
         """Write an audit log entry with the number of changes made since the previous entry."""
@@ -180,9 +191,12 @@ class _JobRunner:
         self._unlogged = 0
         try:
             if (yield from self._advance()) == "taken":
-                return
+                count -= self._stored_unlogged  # The job's new holder logs these.
         except GroupQueueError:
             self._unlogged = count
+            return
+        self._stored_unlogged = 0
+        if not count:
             return
         action = Action(
             action=job.kind,
@@ -213,8 +227,9 @@ class _JobRunner:
         ):
             if (yield from self._advance(state, chunk)) != "ok":
                 raise _JobLost
+            self._stored_unlogged = self._unlogged
 
-    def run(self, now: datetime.datetime | None) -> Flow[None]:
+    def run(self, now: datetime.datetime | None, *, waits_for_outcomes: bool) -> Flow[None]:
         """Run all steps, then track the outcome of the affected messages."""
         yield from self.report_progress()
         job = yield from self._wait_for_earlier_jobs()
@@ -231,6 +246,10 @@ class _JobRunner:
         remaining = sum(step.size for step in steps)
         total = max(job.total, remaining)
         self._progress = Progress(total=total, done=total - remaining)
+        if job.request.kind == "cancel":
+            # A message that has left since the job was interrupted may have run.
+            self._progress = Progress(total=total, done=min(job.done, total - remaining))
+            self._record_too_late(total - remaining - self._progress.done)
         yield from self._restore_tracking(
             {message_id for step in steps for _, message_id in step.messages}
         )
@@ -243,8 +262,11 @@ class _JobRunner:
                 size = sum(step.size for step in batch.steps)
                 yield from self._throttle(size / job.request.per_second)
             yield from self._hand_over_if_asked()
+        yield from self._cancel_leased()
         yield from self.log_changes()
-        yield from self._wait_for_outcomes(_estimate_tracked_seconds(job, now))
+        if self._tracked:
+            waited = _estimate_tracked_seconds(job, now) if waits_for_outcomes else math.inf
+            yield from self._wait_for_outcomes(waited)
         yield from self.report_progress("done")
 
     def _hand_over_if_asked(self) -> Flow[None]:
@@ -268,21 +290,14 @@ class _JobRunner:
         return self._shards.at(0, advance)
 
     def _wait_for_earlier_jobs(self) -> Flow[JobView]:
-        """If this job redrives or drops dead letters, wait for all earlier jobs that do either.
-
-        Because these jobs run in order, an operator can safely submit one job that redrives some
-        dead letters and a second job that drops the rest.
-        """
+        """Wait for the jobs that this one would overtake, and return its state."""
         while True:
             page = yield from self._shards.at(0, read_jobs)
             current = next((job for job in page.jobs if job.id == self._job_id), None)
             if current is None:
                 raise _JobLost
-            earlier = page.jobs[: page.jobs.index(current)]
-            if not _affects_dead_letters(current) or all(
-                job.has_applied_changes for job in earlier if _affects_dead_letters(job)
-            ):
-                self._unlogged = page.unlogged[self._job_id]
+            if not find_predecessors(current, page.jobs):
+                self._unlogged = self._stored_unlogged = page.unlogged[self._job_id]
                 return current
             yield from self._hand_over_if_asked()
             yield POLL_INTERVAL_SECONDS
@@ -317,7 +332,8 @@ class _JobRunner:
                     self._get_result_ms,
                     dedup_ms=self._dedup_ms,
                 )
-                return self._plan_cancellations(definition, (yield from found))
+                size = _get_batch_size(definition, cancellation.MAX_BATCH_SIZE)
+                return self._plan_cancellations((yield from found), size)
             else:
                 halted = yield from find_halted(prefix, self._codec, definition.filter)
                 steps = [
@@ -358,10 +374,9 @@ class _JobRunner:
         self.error = describe_orphans(self._orphans)
 
     def _plan_cancellations(
-        self, definition: BulkJob, found: Sequence[tuple[Cancellation, bytes]]
+        self, found: Sequence[tuple[Cancellation, bytes]], size: int
     ) -> list[_Batch]:
         canceller = Canceller({request.id: list_name for request, list_name in found})
-        size = _get_batch_size(definition, cancellation.MAX_BATCH_SIZE)
         batches = []
         for requests in calls.common.chunked([request for request, _list_name in found], size):
             steps = [plan_cancellation(canceller, request) for request in requests]
@@ -382,11 +397,47 @@ class _JobRunner:
         finally:  # A restarted job won't find these messages, so they must be counted now.
             for request, step in zip(requests, steps, strict=True):
                 if status := canceller.statuses.get(request.id):
-                    self._record_success(step, changed=int(status == "ok"))
+                    self._record_cancellation(request, step, status)
                 else:
-                    remaining.append(step)
-        for step in remaining:
-            yield from self._run_for_group(step)
+                    remaining.append((request, step))
+        for request, step in remaining:
+            try:
+                yield from self._shards.run_for_group(request.group, step.run)
+            except TRANSIENT_ERRORS:
+                raise
+            except GroupQueueError as error:
+                self.error = str(error)
+                self._record_failure(step)
+            else:
+                self._record_cancellation(request, step, canceller.statuses[request.id])
+
+    def _cancel_leased(self) -> Flow[None]:
+        """Cancel the messages that workers give back, and count the others as too late."""
+        for seconds in LEASE_WAITS_SECONDS:
+            if not self._leased:
+                return
+            yield from self.report_progress()
+            yield seconds
+            found = [(request, b"") for request in self._leased]
+            self._leased = []
+            for batch in self._plan_cancellations(found, cancellation.MAX_BATCH_SIZE):
+                yield from self.report_progress()
+                yield from batch.flow
+        self._record_too_late(len(self._leased))
+
+    def _record_cancellation(self, request: Cancellation, step: Step, status: str) -> None:
+        if status == "leased":
+            self._leased.append(request)
+        elif status == "gone":
+            self._record_too_late(1)
+        else:
+            self._record_success(step, changed=int(status == "ok"))
+
+    def _record_too_late(self, count: int) -> None:
+        self._too_late += count
+        self._progress = self._progress._replace(failed=self._progress.failed + count)
+        if count and self._too_late == self._progress.failed:  # Don't hide an error.
+            self.error = _TOO_LATE % self._too_late
 
     def _process_dead_letters(
         self, shard: int, guard: RedriveGuard, steps: Sequence[Step], *, to_tail: bool
@@ -573,7 +624,3 @@ def _estimate_tracked_seconds(job: JobView, now: datetime.datetime | None) -> fl
         return 0.0
     throttled_seconds = job.total / job.request.per_second if job.request.per_second else 0.0
     return max(0.0, (now - job.since).total_seconds() - throttled_seconds)
-
-
-def _affects_dead_letters(job: JobView) -> bool:
-    return job.request is None or not isinstance(job.request.filter, HaltFilter)

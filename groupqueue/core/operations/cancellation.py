@@ -6,7 +6,7 @@ import dataclasses
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Literal
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, ScriptCall
@@ -24,9 +24,14 @@ MAX_BATCH_SIZE = 100
 GetResultMs = Callable[[str, Any], int | None]
 """Returns a task's result retention, given its topic and payload, or None for other messages."""
 
-# Messages move from the first to the second. Halted heads come last, because removing one lets the
-# rest of its group run.
-_SOURCES: tuple[MessageSource, ...] = ("scheduled", "queued", "halted")
+# This is the order in which messages move, so the scan can't miss one that a worker is moving. It
+# also puts halted heads last, whose removal lets the rest of their groups run.
+_SOURCES: tuple[MessageSource | Literal["started"], ...] = (
+    "scheduled",
+    "queued",
+    "started",
+    "halted",
+)
 
 
 class Canceller:
@@ -120,7 +125,7 @@ def find_messages(
         if topic in (message.topic, message.name) and split_element(element)[1] <= until_ms:
             retention_ms = get_result_ms(message.topic, message.payload)
             group = get_group_name(name)
-            request = Cancellation(group, message.id, retention_ms, dedup_ms=dedup_ms)
+            request = Cancellation(group, message.id, retention_ms, dedup_ms=dedup_ms, topic=topic)
             found.setdefault(message.id, (request, name if source == "queued" else b""))
 
     yield from scan_unfinished(prefix, add)
@@ -140,4 +145,4 @@ def scan_unfinished(
             limit = calls.common.MAX_LISTED_PER_CALL
             rows, position = yield calls.inspection.scan_messages(prefix, source, limit, position)
             for name, element, _ in rows:
-                visit(source, name, element)
+                visit("queued" if source == "started" else source, name, element)

@@ -1,7 +1,7 @@
 -- scan_messages: read the messages of one source, one page per call; see reports/payload_finder.py.
 -- FLAGS no-writes
 -- KEYS[1] prefix     routing key of the shard
--- ARGV[1] source     halted | dead | queued | scheduled
+-- ARGV[1] source     halted | dead | queued | scheduled | started (the queued messages that are in subgroups)
 -- ARGV[2] limit      integer  1..500
 -- ARGV[3] cursor     string   "0" at first; then a scan cursor, or the last dead letter that was read
 -- ARGV[4] following  string   the scan cursor that followed `cursor` in the previous call
@@ -20,9 +20,11 @@
 --@include read_dead_letters
 --@include is_halted_group
 --@include each_pair
+--@include has_flag
+--@include get_parent_group
 --@include parse_scheduled_element
 local CHUNK_SIZE = 8 -- Small, because messages can be large.
-local HASHES = { halted = ":paused", queued = ":prio", scheduled = ":scheduled:data" }
+local HASHES = { halted = ":paused", queued = ":prio", started = ":prio", scheduled = ":scheduled:data" }
 
 local source = ARGV[1]
 local limit = tonumber(ARGV[2])
@@ -94,6 +96,8 @@ local function read_current_name()
   if source == "scheduled" then
     read_scheduled(position.name)
     position.unread = 0
+  elseif source == "started" and not get_parent_group(position.name) then
+    position.unread = 0
   else
     position.unread = read_group(position.name, position.unread)
   end
@@ -137,6 +141,8 @@ end
 local is_finished
 if source == "dead" then
   is_finished = scan_dead_letters()
+elseif source == "started" and not has_flag(shard, "wide") then
+  is_finished = true
 else
   is_finished = scan_hash()
 end

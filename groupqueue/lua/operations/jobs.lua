@@ -3,6 +3,7 @@
 -- KEYS[1] prefix  routing key of the shard
 -- ARGV[1] job     string  job id; "" for all jobs
 -- ARGV[2] cursor  string  scan cursor for the messages; starts and ends at "0"
+-- ARGV[3] only_open 0 | 1  1 to list only the jobs that haven't ended
 -- Reply {cursor, {{id, {field, value, …}}, …}, {message id, group, …}}
 -- Invariants: read-only.
 --@include open_shard
@@ -11,6 +12,7 @@
 --@include read
 local job_id = ARGV[1]
 local cursor = ARGV[2]
+local only_open = ARGV[3] == "1"
 local shard = open_shard(KEYS[1], { "jobs" })
 local prefix = shard.prefix
 
@@ -25,7 +27,9 @@ local function read_jobs(ids)
 end
 
 if job_id == "" then
-  local ids = redis.call("ZRANGE", prefix .. ":jobs", "0", "99") -- `submit_job` keeps at most 100 jobs.
+  -- A job's score is 0 until it ends. `submit_job` keeps at most 100 jobs.
+  local max_score = only_open and "0" or "+inf"
+  local ids = redis.call("ZRANGE", prefix .. ":jobs", "-inf", max_score, "BYSCORE", "LIMIT", "0", "100")
   return { "0", read_jobs(ids), {} }
 end
 -- `followed:<job>` maps the id of each message that the job has resumed or redriven to its group.

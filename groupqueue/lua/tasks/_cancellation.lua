@@ -57,7 +57,8 @@ local function record_cancelled(shard, group, element, options)
   increment_stat(shard, counter, 1)
   record_changes(shard, CHANGE_FINISHED, { element })
   if outcome == "cancelled" then
-    mark_cancelled(shard, id, options.state)
+    local was_unstarted = try_read("HGET", shard.prefix .. ":task:" .. id, "cancel") == "removed"
+    if not was_unstarted then mark_cancelled(shard, id, options.state) end
     forget_redrives(shard, { id })
   end
   shard.cancelled = shard.cancelled or {}

@@ -71,7 +71,7 @@ end
 --   asked    the task is leased, and has been asked to stop
 --   stopped  it has stopped by raising TaskCancelled
 --   ended    its lease has ended in another way, so it may have taken effect
---   removed  it wasn't leased
+--   removed  it wasn't leased, or couldn't start under its lease
 --@include format_int
 local function mark_cancelled(shard, id, state)
   local key = shard.prefix .. ":task:" .. id

@@ -16,6 +16,7 @@
 -- ARGV[12] dedup_ms     integer  the longest that a task's dedup key can last
 -- ARGV[13] asks_only    0 | 1    1 to change nothing unless the task is leased. "removed" then stands for any earlier
 --                                cancellation
+-- ARGV[14] topic        string   the message's topic or task, to cancel it despite a lease if that is paused; or ""
 -- Reply {"ok" | "removed" (a task, by an earlier call) | "leased" | "merged" | "gone" | "more", cursor}
 --   cursor  "<number of leading messages left to search> <version>"; the search restarts if the version has changed
 -- Invariants: see "Cancellation" in README.md. Retries are idempotent. The group is searched backwards, about 2,000
@@ -51,10 +52,14 @@
 --@include has_task_succeeded
 --@include lacks_start_entry
 --@include mark_cancelled
+--@include is_cancelled
+--@lazy find_topic_pause
 --@lazy mark_for_migration
 --@lazy may_have_lost_mark
 --@include parse_scheduled_element
 local CHUNK_SIZE = 16 -- Small, because messages can be large.
+-- A worker starts no further message of a lease that is this old. See MAX_RUN_SECONDS in worker/execution.
+local MAX_RUN_MS = 1200
 
 local group = ARGV[1]
 local id = ARGV[2]
@@ -69,6 +74,7 @@ local keeps_merged = ARGV[10] == "1"
 local may_be_merged = ARGV[11] == "1"
 local dedup_ms = ARGV[12]
 local asks_only = ARGV[13] == "1"
+local topic = ARGV[14]
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "meta",
   "scheduled", "scheduled:data", "scheduled:dedup", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
@@ -187,16 +193,37 @@ local function is_leased(position)
   return redis.call("EXISTS", prefix .. ":lock:" .. lease_name) == 1 and position <= get_batch_size(shard, lease_name)
 end
 
--- Ask a leased task to stop. Also expire its message, so that no worker of any version delivers it again.
-local function ask_to_stop(position, element)
-  local task_body = string.sub(element, BODY_START)
+-- Return whether a leased message can't start, because the claim has told its worker that the topic is paused.
+local function is_claimed_during_pause(position)
+  local pause = topic ~= "" and find_topic_pause(shard, topic)
+  local paused_ms = pause and tonumber(string.match(pause, "\t(%d+)\t") or "")
+  local claimed_ms = math.floor((tonumber(token or "") or 0) / 1000) -- A token is the claim's time in µs.
+  if not paused_ms or claimed_ms <= paused_ms then return false end
+  -- A worker checks the head at once, but a later message only when its turn comes, perhaps after the pause.
+  return position == 1 or shard.now_ms - claimed_ms > MAX_RUN_MS
+end
+
+-- Expire a leased message, so that no worker of any version delivers it again.
+local function mark_element(position, element)
   -- Replacing the element with LSET would need another ACL permission.
   local elements = redis.call("LPOP", list, format_int(position))
-  elements[position] = string.sub(element, 1, PUBLISHED_END) .. CANCELLED_EXPIRY .. task_body
+  elements[position] = string.sub(element, 1, PUBLISHED_END) .. CANCELLED_EXPIRY .. string.sub(element, BODY_START)
   for index = position, 1, -1 do redis.call("LPUSH", list, elements[index]) end
-  keep_record(task_body, position == 1)
-  mark_task("asked")
   journal_finished(shard, id) -- A restored message would lack the mark.
+end
+
+local function ask_to_stop(position, element)
+  mark_element(position, element)
+  keep_record(string.sub(element, BODY_START), position == 1)
+  mark_task("asked")
+end
+
+-- Cancel a leased message that can't start. It leaves its group when the lease ends.
+local function cancel_unstarted(position, element)
+  mark_element(position, element)
+  keep_record(string.sub(element, BODY_START))
+  record_call(shard, operation, "1")
+  if is_task then mark_task("removed") end
 end
 
 -- Remove an unleased message from a group of `depth` messages. If it was the head, let the group continue.
@@ -277,6 +304,11 @@ if not found.element then
   return { "ok", next_cursor }
 end
 if is_leased(found.position) then
+  if is_claimed_during_pause(found.position) then
+    if is_cancelled(found.element) then return { "removed", next_cursor } end
+    cancel_unstarted(found.position, found.element)
+    return { "ok", next_cursor }
+  end
   if is_task and may_stop then ask_to_stop(found.position, found.element) end
   return { "leased", next_cursor }
 end

@@ -111,13 +111,16 @@ local function sample_peers(shard, worker)
 end
 
 --@define is_job_claimed
--- Return whether a live worker is running a bulk job.
-local function is_job_claimed(shard, id)
+-- Return whether a live worker or a command is running a bulk job. A worker counts while it is registered and, if
+-- `max_silence_ms` is given, has sent a heartbeat within that time. A command counts while it has a marker.
+local function is_job_claimed(shard, id, max_silence_ms)
   -- Use pcall so that a damaged job cannot break heartbeats.
   local worker = redis.pcall("HGET", shard.prefix .. ":job:" .. id, "worker")
   if type(worker) == "table" then return true end -- No worker should start a damaged job.
   if not worker then return false end
-  return redis.call("ZSCORE", shard.prefix .. ":workers", worker) ~= false
+  local heard_ms = redis.call("ZSCORE", shard.prefix .. ":workers", worker)
+  if not heard_ms then return redis.call("EXISTS", shard.prefix .. ":marker:" .. worker) == 1 end
+  return not max_silence_ms or shard.now_ms - tonumber(heard_ms) < max_silence_ms
 end
 
 --@define get_unclaimed_jobs

@@ -31,6 +31,7 @@ from groupqueue.management.base import (
     Options,
     Output,
     Subcommand,
+    render_result,
 )
 from groupqueue.management.help_text import COMMON, HelpFormatter, format_examples, format_overview
 from groupqueue.management.other_queues import point_to_other_queues
@@ -44,6 +45,7 @@ from groupqueue.management.subcommands import doctor
 from groupqueue.management.subcommands.inspection import READ_SUBCOMMANDS
 from groupqueue.management.subcommands.operator_actions import WRITE_SUBCOMMANDS
 from groupqueue.management.subcommands.stats import stats
+from groupqueue.management.subcommands.unfinished_jobs import finish_earlier_jobs
 from groupqueue.queues import Queue, get_queue
 from groupqueue.registry import discover
 
@@ -154,16 +156,25 @@ class Command(BaseCommand):
             raise _command_error(error) from error
 
     def _run_subcommand(self, subcommand: Subcommand, queue: Queue, options: Options) -> None:
-        if subcommand.get_prompt and not options["yes"] and subcommand.needs_confirmation(options):
-            prompt = subcommand.get_prompt(queue, options)
-            _require_terminal(subcommand.name)
-            if prompt:
-                self._confirm(prompt)
-        result = point_to_other_queues(queue.name, options, subcommand.handle(queue, options))
+        result = self._handle_in_order(subcommand, queue, options)
         self._print(queue, result, as_json=options["json"])
         self._print_warnings(result)
         if result.exit_code:
             raise CommandError(result.error, returncode=result.exit_code)
+
+    def _handle_in_order(self, subcommand: Subcommand, queue: Queue, options: Options) -> Output:
+        """Finish any earlier jobs, ask for confirmation if necessary, and run a subcommand."""
+        if subcommand.get_prompt and not options["yes"] and subcommand.needs_confirmation(options):
+            # The prompt must describe the queue as those jobs leave it.
+            if _has_terminal() and (refusal := finish_earlier_jobs(queue, options)):
+                return render_result(refusal)
+            prompt = subcommand.get_prompt(queue, options)
+            _require_terminal(subcommand.name)
+            if prompt:
+                self._confirm(prompt)
+        if refusal := finish_earlier_jobs(queue, options):
+            return render_result(refusal)
+        return point_to_other_queues(queue.name, options, subcommand.handle(queue, options))
 
     def _print_warnings(self, result: Output) -> None:
         for warning in result.warnings:
@@ -288,8 +299,12 @@ def _add_common_arguments(parser: CommandParser) -> None:
     )
 
 
+def _has_terminal() -> bool:
+    return bool(sys.stdin and sys.stdin.isatty())
+
+
 def _require_terminal(subcommand: str) -> None:
-    if not (sys.stdin and sys.stdin.isatty()):
+    if not _has_terminal():
         raise CommandError(
             f"{subcommand} requires confirmation, but stdin is not a terminal. Use --yes.",
             returncode=EXIT_USAGE,

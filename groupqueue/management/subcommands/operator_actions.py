@@ -26,6 +26,7 @@ from groupqueue.core.inspection.error_summary import read_errors
 from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.inspection.topic_messages import read_unfinished
 from groupqueue.core.operations.groups import count_purgeable, count_waiting
+from groupqueue.exceptions import ServerUnavailable
 from groupqueue.management import arguments
 from groupqueue.management.base import Options, Subcommand, action_handler
 from groupqueue.management.output import excerpt, identifier, pluralize
@@ -48,6 +49,7 @@ from groupqueue.management.subcommands.publish.command import PUBLISH
 from groupqueue.management.subcommands.reshard import RESHARD
 from groupqueue.management.subcommands.results import DROP_RESULTS
 from groupqueue.management.subcommands.runs import RUN_AGAIN
+from groupqueue.management.subcommands.unfinished_jobs import finish_job
 from groupqueue.management.tables import MAX_LOOKUP_CALLS
 from groupqueue.queues import Queue
 from groupqueue.reports.effects import (
@@ -61,6 +63,10 @@ from groupqueue.reports.effects import (
 from groupqueue.reports.outbox_rows import describe_unsent
 from groupqueue.reports.topic_details import describe_unfinished
 
+_CANCELS_IN_BACKGROUND = (
+    "A worker will finish the job. Calls can start meanwhile, unless the task or topic is paused."
+)
+_MAY_BE_RETRIED = "If any of those wait for a retry later, run this command again."
 _PURGED_GROUP_CONTINUES = (
     "Delayed messages, and others that join the group later, will run unless it is paused."
 )
@@ -109,8 +115,35 @@ def _cancel_topic(context: ActionContext, options: Options) -> ActionResult:
     result = topics.submit_job(
         context, "cancel", options["topic"], per_second=per_second, until=until
     )
+    # Look now, because a row that is sent during the job is too new for it.
     unsent = describe_unsent(context.queue.name, options["topic"])
+    if per_second:
+        result = append_consequence(result, _CANCELS_IN_BACKGROUND)
+    else:
+        result = _finish_cancellation(context.queue, result, options)
     return add_warnings(append_consequence(result, GROUPS_CONTINUE), [unsent])
+
+
+def _finish_cancellation(queue: Queue, submitted: ActionResult, options: Options) -> ActionResult:
+    job_id = submitted.data["job"]
+    try:
+        job = finish_job(queue, job_id, options, is_own=True)
+    except KeyboardInterrupt:
+        text = f"Interrupted job {job_id}. {_CANCELS_IN_BACKGROUND}"
+        return replace(submitted, outcome="interrupted", text=text)
+    except ServerUnavailable as error:
+        text = f"job {job_id} hasn't finished, so run this command again: {error}"
+        raise ServerUnavailable(text) from error
+    count = pluralize(job.done, "message")
+    result = replace(
+        submitted, text=f"Cancelled {count} of {identifier(options['topic'])} (job {job_id})."
+    )
+    if job.state != "done":
+        text = f"{result.text} The job has {job.state} before its end."
+        result = replace(result, outcome="interrupted", text=text)
+    elif job.failed:
+        result = append_consequence(result, f"Not cancelled: {job.failed:,}. {_MAY_BE_RETRIED}")
+    return add_warnings(result, [job.error])
 
 
 @action_handler
@@ -345,7 +378,9 @@ def _add_retry_topic_arguments(parser: CommandParser) -> None:
 
 def _add_cancel_topic_arguments(parser: CommandParser) -> None:
     arguments.add_topic(parser)
-    arguments.add_per_second(parser, "Cancel at most N messages per second.")
+    arguments.add_per_second(
+        parser, "Leave the work to a background job that cancels at most N messages per second."
+    )
 
 
 def _add_cancel_arguments(parser: CommandParser) -> None:
@@ -418,7 +453,7 @@ WRITE_SUBCOMMANDS = (
     ),
     Subcommand(
         name="cancel-topic",
-        help="Submit a bulk job that cancels the waiting messages of a topic or task.",
+        help="Cancel the waiting messages of a topic or task.",
         handle=_cancel_topic,
         add_arguments=_add_cancel_topic_arguments,
         get_prompt=_cancel_topic_prompt,

@@ -32,7 +32,7 @@ from groupqueue.worker.lease_table import LeaseTable
 from groupqueue.worker.leases import OwnedLease
 
 # A multi-message lease is settled after this long and its remaining messages are released. This
-# limits how much work a crash repeats.
+# limits how much work a crash repeats. `cancel_message.lua` relies on this limit.
 MAX_RUN_SECONDS = 1.0
 # How long to park a group whose topic is paused. Resuming the topic unparks its groups, so this
 # delay only matters after a downgrade.

@@ -37,7 +37,7 @@ from groupqueue.management.base import (
     Subcommand,
     audited,
 )
-from groupqueue.management.output import StreamedList, excerpt, pluralize
+from groupqueue.management.output import StreamedList, excerpt, pluralize, show_progress
 from groupqueue.management.subcommands.publish.column_hints import suggest_as_json
 from groupqueue.management.subcommands.publish.deduplication import Run, chunked, get_run_name
 from groupqueue.management.subcommands.publish.incremental_readers import get_max_record_length
@@ -88,7 +88,7 @@ def publish(queue: Queue, options: Options) -> Output:
             try:
                 return _publish_file(queue, options, file)
             finally:
-                _show_progress("")
+                show_progress("")
     try:
         payload = json.loads(options["payload"])
     except (ValueError, RecursionError) as error:
@@ -235,7 +235,7 @@ def _send(run: Run, options: Options, summary: FileSummary, input_format: InputF
                 [message for _, message in chunk], queue=run.queue
             )
             done += len(chunk)
-            _show_progress(f"{done:,} of {summary.messages:,} messages")
+            show_progress(f"{done:,} of {summary.messages:,} messages")
     except KeyboardInterrupt:
         return _interrupted_output(done, duplicates, line, input_format, "interrupted")
     except (GroupQueueError, PartlyPublished) as error:
@@ -324,7 +324,7 @@ def _validate_records(
         if problem:
             rejected[record.line] = problem
         if number % BATCH_SIZE == 0:
-            _show_progress(f"{number:,} messages validated")
+            show_progress(f"{number:,} messages validated")
     if options["no_group"]:  # Each message gets its own group.
         return FileSummary(count, count, rejected, first)
     is_counted = len(groups) <= MAX_GROUPS_COUNTED
@@ -359,13 +359,6 @@ def _open_input(name: str) -> Iterator[BinaryIO]:
 
 
 # Output ---------------------------------------------------------------------------------
-
-
-def _show_progress(progress: str) -> None:
-    """Overwrite the progress line if stderr is a terminal."""
-    if sys.stderr.isatty():
-        sys.stderr.write(f"\r\x1b[K{progress}")
-        sys.stderr.flush()
 
 
 def _format_counts(messages: int, summary: FileSummary) -> str:

@@ -1,0 +1,135 @@
+"""Finish bulk jobs in a subcommand, so that actions take effect in the order of their commands."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import sys
+import threading
+from collections.abc import Iterator
+from functools import partial
+
+from groupqueue.actions.base import ActionResult
+from groupqueue.actions.bulk import describe_job
+from groupqueue.actions.unfinished_jobs import (
+    JobFinisher,
+    find_overtaken,
+    read_arrival_change,
+    read_group_change,
+    read_removal_change,
+)
+from groupqueue.common.command_lines import format_command_line
+from groupqueue.core.operations.bulk_jobs import BulkJob, JobView
+from groupqueue.core.operations.job_order import Change
+from groupqueue.core.text_formatting import printable
+from groupqueue.management import arguments
+from groupqueue.management.base import Options
+from groupqueue.management.output import escape_for_stream, show_progress
+from groupqueue.management.subcommands.consequences import look_up
+from groupqueue.queues import Queue
+
+_GROUP_SUBCOMMANDS = ("resume", "retry", "edit", "skip", "release")
+# `cancel-topic`, `retry-topic` and --background submit jobs, which keep their own order.
+_ORDERED_SUBCOMMANDS = (
+    *_GROUP_SUBCOMMANDS,
+    *("start", "resume-topic", "cancel", "reschedule", "purge", "redrive", "drop"),
+)
+
+
+def finish_earlier_jobs(queue: Queue, options: Options) -> ActionResult | None:
+    """Finish the jobs that a subcommand would overtake. Return a result if it must not run."""
+    verb = options["verb"]
+    only_reads = verb == "edit" and options["payload"] is None and not options["set"]
+    if verb not in _ORDERED_SUBCOMMANDS or options.get("background") or only_reads:
+        return None
+    for job in find_overtaken(queue, partial(_read_change, queue, options)):
+        try:
+            ended = finish_job(queue, job.id, options)
+        except KeyboardInterrupt:
+            text = (
+                f"Interrupted, so `{verb}` has changed nothing. A worker will finish job {job.id}."
+            )
+            return ActionResult("interrupted", text)
+        if ended.state == "failed":
+            text = f"`{verb}` has changed nothing, because job {job.id} has failed: {ended.error}"
+            return ActionResult("changed", printable(text))
+        counts = f"{ended.done:,} of {ended.total:,} done"
+        _print(f"Job {job.id} has ended: {counts}. {ended.error}".rstrip(), options)
+    return None
+
+
+def finish_job(queue: Queue, job_id: str, options: Options, *, is_own: bool = False) -> JobView:
+    """Finish a job, and show its progress. Name each job that this command didn't submit.
+
+    Raises:
+        KeyboardInterrupt: After Ctrl-C. The job is then left to the workers.
+    """
+    announced = {job_id} if is_own else set()
+    stream = options.get("stderr")
+
+    def show(job: JobView) -> None:
+        if job.id not in announced:
+            announced.add(job.id)
+            show_progress("", stream)
+            _print(_announce(queue, job), options)
+        counts = f"{job.done + job.failed:,} of {job.total:,}" if job.total else "searching"
+        show_progress(f"Job {job.id}: {counts}", stream)
+
+    finisher = JobFinisher(queue, show)
+    try:
+        with _defer_interrupt(finisher):
+            return finisher.finish(job_id)
+    finally:
+        show_progress("", stream)
+
+
+def _read_change(queue: Queue, options: Options) -> Change | None:
+    verb = options["verb"]
+    if verb in ("redrive", "drop"):
+        selection = arguments.get_dead_letter_selection(options)
+        return Change.of_job(BulkJob(kind=verb, filter=selection))
+    if verb == "purge":
+        return Change("purge", group=options["group"])
+    if verb == "cancel":
+        return read_removal_change(queue, look_up(queue, options["id"], options["group"] or ""))
+    if verb == "reschedule":
+        return read_arrival_change(queue, look_up(queue, options["id"], ""))
+    if verb in _GROUP_SUBCOMMANDS and options["group"] is not None:
+        return read_group_change(queue, options["group"])
+    return Change("release", [options["topic"]] if options.get("topic") else None)
+
+
+def _announce(queue: Queue, job: JobView) -> str:
+    request = job.request
+    text = f"Finishing job {job.id} first: {describe_job(request) if request else 'unknown'}."
+    if request and request.per_second:
+        command = format_command_line(queue.name, "stop-job", job.id)
+        text += f" Its limit is {request.per_second:g} per second. To abandon it, run `{command}`."
+    return text
+
+
+def _print(text: str, options: Options) -> None:
+    stream = options.get("stderr") or sys.stderr
+    print(escape_for_stream(printable(text), stream), file=stream, flush=True)
+
+
+@contextlib.contextmanager
+def _defer_interrupt(finisher: JobFinisher) -> Iterator[None]:
+    """Let the first Ctrl-C wait for the current batch, whose changes would otherwise not count."""
+
+    def interrupt(*_arguments: object) -> None:
+        if finisher.is_interrupted:
+            raise KeyboardInterrupt
+        finisher.is_interrupted = True
+
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    if not is_main_thread or signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
+        yield
+        return
+    signal.signal(signal.SIGINT, interrupt)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+    if finisher.is_interrupted:
+        raise KeyboardInterrupt
