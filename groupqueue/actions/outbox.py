@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Collection
 from typing import Literal
 
+from django.db import connections
 from django.utils.translation import gettext as _
 
 from groupqueue.actions.base import ActionContext, ActionResult
@@ -13,6 +15,7 @@ from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox.backlog import Backlog, get_backlog, get_outbox_databases
 from groupqueue.outbox.inbox.transaction import autocommit
 from groupqueue.outbox.row_inspector import OutboxRow, list_rows, translate_errors
+from groupqueue.reports.outbox_rows import describe_unsent
 
 
 def relay(context: ActionContext, rejected: Literal["retry", "drop"] | None) -> ActionResult:
@@ -36,6 +39,23 @@ def relay(context: ActionContext, rejected: Literal["retry", "drop"] | None) -> 
         text += " " + _("Rejected messages deleted: %d.") % deleted
     result = ActionResult("ok", text, {"sent": sent, "outbox": remaining.to_dict()})
     return context.record(result, count=sent + deleted)
+
+
+def send_topic(queue: str, topic: str) -> None:
+    """Send the outbox if it may have messages of a topic, because a job only cancels in Redis.
+
+    A large transaction leaves most of its rows to the workers, and none may be running. If sending
+    fails, `describe_unsent` reports the rows that remain.
+    """
+    if not describe_unsent(queue, topic):
+        return
+    for using in get_outbox_databases(queue):
+        from groupqueue.actions import outbox_tables  # noqa: PLC0415 - needs the outbox app
+
+        if connections[using].in_atomic_block:  # Some rows may yet be rolled back.
+            continue
+        with contextlib.suppress(GroupQueueError), translate_errors(using):
+            outbox_tables.relay(queue, using, None)
 
 
 def retry(context: ActionContext, ids: Collection[str]) -> ActionResult:

@@ -18,6 +18,7 @@ from groupqueue.exceptions import InvalidArgument
 from groupqueue.handlers import get_handler
 from groupqueue.queues import Queue
 from groupqueue.reports.older_workers import describe_older_workers
+from groupqueue.reports.outbox_rows import describe_unsent
 
 
 def pause(context: ActionContext, topic: str) -> ActionResult:
@@ -53,9 +54,13 @@ def submit_job(
     `until` limits a cancellation to the messages that existed when the operator was asked.
     """
     selection = HaltFilter(topic=validate_topic(topic), until=until)
-    warning = _check_spelling(context.queue, topic)
+    warnings = [_check_spelling(context.queue, topic)]
+    if kind == "cancel":  # Look now, because a row that is sent later is too new for the job.
+        warnings.append(describe_unsent(context.queue.name, topic))
     result = bulk.submit_job(context, kind, selection, per_second=per_second)
-    return result.with_warning(warning) if warning else result
+    for warning in filter(None, warnings):
+        result = result.with_warning(warning)
+    return result
 
 
 def pause_and_cancel(
@@ -70,8 +75,11 @@ def pause_and_cancel(
         text = _("%(topic)s is paused, but nothing was cancelled: %(error)s")
         return make_result("paused", text, topic=topic, error=error)
     warnings = tuple(dict.fromkeys((*paused.warnings, *result.warnings)))
-    reminder = _("%s is paused. When the job is done, resume it on its page.") % topic
-    return replace(result, warnings=warnings).with_warning(reminder)
+    reminder = _(
+        "%s is paused. When the job is done, check on its page that no unwanted calls remain, and"
+        " then resume it."
+    )
+    return replace(result, warnings=warnings).with_warning(reminder % topic)
 
 
 def is_known(queue: Queue, topic: str) -> bool:

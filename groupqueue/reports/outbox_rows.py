@@ -57,7 +57,10 @@ def describe_unsent(queue: str, topic: str) -> str:
             names.add(get_name(content.topic, content.payload))
         if topic not in names and page.total <= MAX_CHECKED_ROWS:
             return ""
-    return _("Messages that are still in the outbox aren't cancelled, and will run.")
+    return _(
+        "Messages that are still in the outbox aren't cancelled, and will run. To prevent that,"
+        " keep the task or topic paused until a worker has emptied the outbox, then cancel again."
+    )
 
 
 def explain_rows(queue: PartialQueue, rows: Sequence[OutboxRow]) -> dict[OutboxRow, str]:

@@ -13,6 +13,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
+from django.db import connection, transaction
 from django.test import Client
 
 from groupqueue import BulkJob, DeadLetterFilter, HaltFilter, publish
@@ -92,6 +93,23 @@ def test_command_keeps_its_json_and_logs_each_change_once(mailing: Mailing) -> N
     assert result.document == {"queue": "default", "done": True, "outcome": "ok", "job": job.id}
     assert (result.stderr, get_counts(mailing)) == ("", ("done", 5, 5, 0))
     assert (mailing.count_logged("cancel-topic"), mailing.count_logged("cancel")) == ([None], [5])
+
+
+@pytest.mark.parametrize("options", [[], ["--yes"]])
+def test_command_cancels_calls_that_no_worker_has_sent_from_the_outbox(
+    mailing: Mailing, monkeypatch: pytest.MonkeyPatch, options: list[str]
+) -> None:
+    mailing.create(shards=3)
+    with transaction.atomic():
+        mailing.enqueue()
+        connection.run_on_commit.clear()  # Leave the rows to the workers, as a large commit does.
+    assert not mailing.helper.client.keys("*:q:*")
+
+    answer(monkeypatch, "y\n", "cancel-topic", MAIL, *options)
+    relay()
+    run_until_empty()
+
+    assert (mailing.sent, get_counts(mailing)) == ([], ("done", 3, 3, 0))
 
 
 def test_terminal_shows_progress(mailing: Mailing, monkeypatch: pytest.MonkeyPatch) -> None:

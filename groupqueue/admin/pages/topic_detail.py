@@ -202,7 +202,7 @@ def _cancel_button(details: TopicDetails, context: PageContext) -> Button:
     )
     released = describe_released(context.queue, topic, details.errors, get_call_formatter(context))
     unsent = describe_unsent(context.queue_name, topic)
-    warnings = [released] if released else []
+    warnings = list(filter(None, (released, unsent)))
     choices = []
     if not _is_paused(details):
         warnings.append(_("Pause first, or calls can start before the worker has cancelled them."))
@@ -211,7 +211,7 @@ def _cancel_button(details: TopicDetails, context: PageContext) -> Button:
         action="cancel-topic",
         label=_("Cancel waiting messages"),
         description=_("Cancel all waiting messages of %s") % formatting.plain(topic).text,
-        confirmation=f"{describe_unfinished(details.unfinished)} {warning} {unsent}".rstrip(),
+        confirmation=f"{describe_unfinished(details.unfinished)} {warning}",
         warnings=warnings,
         choices=choices,
         fields=[rate_field(), reason_field()],

@@ -8,13 +8,14 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import partial
 
-from django.core.management.base import CommandParser
+from django.core.management.base import CommandError, CommandParser
 
 from groupqueue import conf
 from groupqueue.actions import (
     bulk,
     cancellation,
     groups,
+    outbox,
     purging,
     queues,
     scheduled_messages,
@@ -28,8 +29,8 @@ from groupqueue.core.inspection.topic_messages import read_unfinished
 from groupqueue.core.operations.groups import count_purgeable, count_waiting
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.management import arguments
-from groupqueue.management.base import Options, Subcommand, action_handler
-from groupqueue.management.output import excerpt, identifier, pluralize
+from groupqueue.management.base import EXIT_NOT_DONE, Options, Subcommand, action_handler
+from groupqueue.management.output import excerpt, identifier, pluralize, show_progress
 from groupqueue.management.subcommands.bulk_jobs import STOP_JOB
 from groupqueue.management.subcommands.consequences import (
     GROUPS_CONTINUE,
@@ -112,16 +113,28 @@ def _retry_topic(context: ActionContext, options: Options) -> ActionResult:
 def _cancel_topic(context: ActionContext, options: Options) -> ActionResult:
     per_second = options["per_second"]
     until = options.get("confirmed_until")
+    if until is None:  # Otherwise, the prompt has done this.
+        _send_outbox(context.queue, options)
     result = topics.submit_job(
         context, "cancel", options["topic"], per_second=per_second, until=until
     )
-    # Look now, because a row that is sent during the job is too new for it.
-    unsent = describe_unsent(context.queue.name, options["topic"])
     if per_second:
         result = append_consequence(result, _CANCELS_IN_BACKGROUND)
     else:
         result = _finish_cancellation(context.queue, result, options)
-    return add_warnings(append_consequence(result, GROUPS_CONTINUE), [unsent])
+    return append_consequence(result, GROUPS_CONTINUE)
+
+
+def _send_outbox(queue: Queue, options: Options) -> None:
+    show_progress("Collecting the messages", options.get("stderr"))
+    try:
+        outbox.send_topic(queue.name, options["topic"])
+    except KeyboardInterrupt:
+        raise CommandError(
+            "Interrupted. Nothing was cancelled.", returncode=EXIT_NOT_DONE
+        ) from None
+    finally:
+        show_progress("", options.get("stderr"))
 
 
 def _finish_cancellation(queue: Queue, submitted: ActionResult, options: Options) -> ActionResult:
@@ -302,6 +315,7 @@ def _cancel_prompt(queue: Queue, options: Options) -> str:
 
 
 def _cancel_topic_prompt(queue: Queue, options: Options) -> str:
+    _send_outbox(queue, options)
     topic = options["topic"]
     codec = conf.get_config(queue.name).codec
     max_scanned = MAX_LOOKUP_CALLS * MAX_LISTED_PER_CALL
