@@ -259,11 +259,15 @@ MAX_DELAY_SECONDS = 10**9
 
 def _validate_delay(name: str, value: object) -> float:
     seconds = to_seconds(value)
-    if isinstance(seconds, int | float) and abs(seconds) <= MAX_DELAY_SECONDS:
+    if not isinstance(seconds, int | float):
+        raise InvalidArgument(
+            f"{name} delay must be seconds (an int or float), a timedelta or {DURATION_HINT},"
+            f" got {value!r}"
+        )
+    if abs(seconds) <= MAX_DELAY_SECONDS:
         return max(seconds, 0)  # `due - now` is negative if that time has just passed.
-    hint = f", or {DURATION_HINT}" if isinstance(seconds, str) else ""
     raise InvalidArgument(
-        f"{name} delay must be at most {MAX_DELAY_SECONDS} seconds{hint}, got {value!r}"
+        f"{name} delay must be at most {MAX_DELAY_SECONDS} seconds, got {value!r}"
     )
 
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import datetime
+from typing import Any
 
 import pytest
 
-from groupqueue.exceptions import InvalidArgument, Retry, Snooze
+from groupqueue.exceptions import MAX_DELAY_SECONDS, InvalidArgument, Retry, Snooze
 from tests.table_rows import row
 
 UTC = datetime.UTC
@@ -40,6 +41,19 @@ def test_aware_datetime_is_converted_to_a_non_negative_delay():
 @pytest.mark.parametrize("delay", [-0.001, -3600, datetime.timedelta(seconds=-1)], ids=str)
 def test_time_that_has_passed_counts_as_now(kind, delay):
     assert kind(delay).delay_seconds == 0
+
+
+@pytest.mark.parametrize("kind", [Retry, Snooze])
+@pytest.mark.parametrize(
+    ("delay", "is_too_long"), [("120", False), ("2w", False), (b"120", False), ("99999d", True)]
+)
+def test_limit_is_only_reported_for_a_delay_that_exceeds_it(
+    kind: type[Exception], delay: Any, *, is_too_long: bool
+) -> None:
+    with pytest.raises(InvalidArgument) as raised:
+        kind(delay)
+
+    assert (str(MAX_DELAY_SECONDS) in str(raised.value)) == is_too_long
 
 
 def test_invalid_delay_is_rejected():

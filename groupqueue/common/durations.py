@@ -8,7 +8,7 @@ from typing import Any
 
 Duration = float | datetime.timedelta | str
 
-DURATION_HINT = "a duration such as '90s', '15m' or '3d'"
+DURATION_HINT = "a string with a unit, such as '90s', '15m' or '3d'"
 UNIT_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 UNIT_PATTERN = r"s|secs?|seconds?|m|mins?|minutes?|h|hrs?|hours?|d|days?"
 """The accepted unit names. The first letter of each name is its key in UNIT_SECONDS."""

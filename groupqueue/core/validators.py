@@ -74,9 +74,9 @@ def validate_duration(
     converted = to_seconds(value)
     if _is_number(converted) and low <= converted <= high:
         return float(converted)
-    expected = expected or f"from {low} to {high} seconds"
     if isinstance(converted, str):
-        expected += f", or {DURATION_HINT}"
+        expected = f"{expected or 'a number of seconds'}, or {DURATION_HINT}"
+    expected = expected or f"from {low} to {high} seconds"
     raise invalid_value(name, expected, value if isinstance(value, str) else converted, error)
 
 

@@ -34,8 +34,14 @@ _SHARED_NAME_EFFECTS = {
     "dedup_key": "Unrelated calls can share that key, so only the first of them runs",
 }
 _SHARED_NAME_REMEDIES = {
-    "group": "name the group after another value that its steps share",
-    "dedup_key": "make the whole key None in both cases",
+    "group": (
+        "name the group after another value that its steps share. A task's group can be a function"
+        " that chooses the name"
+    ),
+    "dedup_key": (
+        "give those calls no dedup_key. A task's dedup_key can be a function that returns None"
+        " when the value is None or empty"
+    ),
 }
 
 
@@ -115,8 +121,8 @@ def has_formatted_none(text: str, values: object) -> bool:
 def log_none(name: str, option: str) -> None:
     """Warn that a step's group or dedup key was built from a missing value."""
     log_once(
-        "%s was enqueued with None or an empty value in its %s. %s. Save the object first. If the"
-        " value can be missing, %s, which a task does with a function",
+        "%s was enqueued with None or an empty value in its %s. %s. If the value is a primary key,"
+        " save the object before enqueuing. If the value can be missing, %s",
         name,
         option,
         _SHARED_NAME_EFFECTS[option],

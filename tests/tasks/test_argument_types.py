@@ -4,10 +4,12 @@ import codecs
 import enum
 import io
 import json
+import re
 from collections import UserString
 from dataclasses import make_dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
+from operator import attrgetter
 from pathlib import Path
 from unittest import mock
 from uuid import UUID
@@ -31,6 +33,7 @@ from tests.configuration import configure_queue, configure_tasks, use_immediate
 from tests.durable.conftest import relay
 from tests.management.conftest import run_cli
 from tests.table_rows import row
+from tests.tasks.conftest import Define
 from tests.tasks.job_helpers import run_failures
 
 pytestmark = pytest.mark.usefixtures("default_client")
@@ -135,6 +138,24 @@ def test_containers_and_time_zones_are_converted(define):
     [(key, due)] = jobs.calls
     assert key == {"7": [ID, "text"], "null": DAY, "price": PRICE}
     assert due.isoformat() == "2030-10-27T02:30:00+01:00"
+
+
+@pytest.mark.parametrize("kind", ["result", "context", "task"])
+def test_advice_for_the_frameworks_own_objects_works(define: Define, kind: str) -> None:
+    jobs = define("@task(takes_context=True)\ndef job(context, key): calls.append((context, key))")
+    result = jobs.job.enqueue(None)
+    run_until_empty()
+    context, _key = jobs.calls.pop()
+    value = {"result": result, "context": context, "task": jobs.job}[kind]
+
+    with pytest.raises(TypeError) as raised:
+        jobs.job.enqueue(value)
+    [attribute] = re.findall(r" \.([\w.]*\w)", str(raised.value))
+    jobs.job.enqueue(attrgetter(attribute)(value))
+    run_until_empty()
+
+    [(_context, key)] = jobs.calls
+    assert key == ("tests.jobs.job" if kind == "task" else result.id)
 
 
 def test_stored_form_is_stable(define, published_messages):
