@@ -82,7 +82,7 @@ def test_opening_tasks_work_with_the_production_settings(project: Project):
         (project.directory / app / "__init__.py").touch()
     (project.directory / "test_guides.py").write_text((EXAMPLES / "guides.py").read_text())
 
-    assert project.run_tests() == 11
+    assert project.run_tests() == 12
 
 
 @pytest.mark.timeout(600)

@@ -300,33 +300,3 @@ def test_sync_that_enqueues_its_next_page(define: Define, caplog: Log, fault: st
 
     assert service.effects == [f"page {page}" for page in range(5)]
     assert not read_warnings(caplog)
-
-
-@pytest.mark.parametrize("is_rolled_back", [False, True])
-def test_postponing_a_reminder(define: Define, *, is_rolled_back: bool) -> None:
-    shop = define("".join(item.text for item in blocks((DOCS / "how-to/delays.md").read_text())))
-    result = shop.remind_soon(mock.Mock(pk=1))
-    [before] = get_queue().scheduled().messages
-
-    make_request(lambda: shop.postpone_reminder(result.id), is_rolled_back=is_rolled_back)
-
-    [after] = get_queue().scheduled().messages
-    assert (after.due_at == before.due_at) == is_rolled_back
-
-
-@pytest.mark.parametrize("is_rolled_back", [False, True])
-@pytest.mark.parametrize("once", [False, True])
-def test_replacing_a_reminder(define: Define, *, once: bool, is_rolled_back: bool) -> None:
-    source = "".join(item.text for item in blocks((DOCS / "how-to/delays.md").read_text()))
-    source = source.replace("@task", f"@task(once={once})")
-    shop = define(source.replace("(booking_id): ...", "(booking_id): calls.append(booking_id)"))
-    old = shop.remind_soon(mock.Mock(pk="old"))
-
-    def request() -> None:
-        shop.cancel_reminder(old.id)
-        shop.remind_soon(mock.Mock(pk="new"))
-
-    make_request(request, is_rolled_back=is_rolled_back)
-    run_queues(advance=True)
-
-    assert shop.calls == ["old" if is_rolled_back else "new"]

@@ -5,7 +5,13 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
-from delays.tasks import cancel_reminder, postpone_reminder, remind_soon, schedule_reminder
+from delays.tasks import (
+    cancel_reminder,
+    charge_at,
+    postpone_reminder,
+    remind_soon,
+    schedule_reminder,
+)
 from django.contrib.auth.models import User
 from django.core.management import call_command
 from django.db import transaction
@@ -100,6 +106,16 @@ def test_delayed_task_waits_and_can_be_rescheduled_or_cancelled():
 
     assert get_queue().scheduled().messages[0].due_at < rescheduled.task.run_after
     assert run_until_empty(advance_parked=True).processed == 1
+
+
+def test_snoozed_task_keeps_later_steps_waiting() -> None:
+    due_at = timezone.now() + timedelta(days=1)
+    charge_at.enqueue(17, due_at)
+    charge_at.enqueue(17, timezone.now())
+    assert run_until_empty().processed == 0
+
+    with mock.patch("delays.tasks.timezone", now=lambda: due_at):
+        assert run_until_empty(advance_parked=True).processed == 2
 
 
 def test_scheduled_task_is_discovered():
