@@ -22,6 +22,7 @@ services:
 
   worker:
     <<: *django
+    # --concurrency uses threads. If a task isn't thread-safe, remove it and raise --processes.
     command: python manage.py run_group_workers --processes 2 --concurrency 4 --conn-max-age 600 --http 8080
     # Must exceed --shutdown-timeout (30 seconds) plus 10 seconds for cleanup.
     stop_grace_period: 45s

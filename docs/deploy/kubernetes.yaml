@@ -27,6 +27,7 @@ spec:
             - manage.py
             - run_group_workers
             - --processes=1
+            # These are threads. If a task isn't thread-safe, remove this and raise --processes.
             - --concurrency=4
             - --conn-max-age=600
             - --shutdown-timeout=30
