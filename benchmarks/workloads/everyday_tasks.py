@@ -18,6 +18,8 @@ FOLDER = Path(os.environ["EVERYDAY_FOLDER"])
 RECOVERED = FOLDER / "recovered"
 """Once this file exists, every call succeeds at once."""
 OPTIONS: dict[str, Any] = {"group": "{_group}", "takes_context": True, "max_attempts": 100}
+LIMITED_OPTIONS = OPTIONS | {"group": None, "concurrency": 4, "concurrency_key": "limited"}
+LIMITED_GROUP = "groupqueue:concurrency:limited"
 
 logging.disable(logging.CRITICAL)
 
@@ -89,3 +91,13 @@ def expiring(context: Any, _group: str, *args: Any) -> None:
 @task(**OPTIONS, expires_in=45)
 async def aexpiring(context: Any, _group: str, *args: Any) -> None:
     await arun.func(context, _group, *args)
+
+
+@task(**LIMITED_OPTIONS)
+def limited(context: Any, *args: Any) -> None:
+    run.func(context, *args)
+
+
+@task(**LIMITED_OPTIONS)
+async def alimited(context: Any, *args: Any) -> None:
+    await arun.func(context, *args)

@@ -14,6 +14,7 @@ from typing import Any
 
 from django.core.management import call_command
 
+from groupqueue import get_queue
 from groupqueue.tasks import enqueue_many
 from support.servers import wait_until
 
@@ -40,11 +41,11 @@ class Site:
         *,
         group: str = "",
         priority: int = 0,
-        expires: bool = False,
+        task: str = "run",
         **behavior: Any,
     ) -> None:
         """Enqueue calls, by default in a group each. `behavior` has more fields of `Call`."""
-        name = ("a" if self._is_async else "") + ("expiring" if expires else "run")
+        name = ("a" if self._is_async else "") + task
         call = self.tasks.Call(kind, seconds, **behavior)
         first = self._counts.get(kind, 0)
         self._counts[kind] = first + count
@@ -88,7 +89,7 @@ class Site:
 
 
 def send_codes(site: Site) -> float:
-    site.enqueue("code", 10, 0.3, failures=2, failure_seconds=0.3, priority=URGENT, expires=True)
+    site.enqueue("code", 10, 0.3, failures=2, failure_seconds=0.3, priority=URGENT, task="expiring")
     return site.measure("code")
 
 
@@ -146,6 +147,30 @@ def charge_beside_exports(site: Site) -> float:
     return site.measure("charge")
 
 
+def send_codes_beside_exports(site: Site) -> float:
+    # The exports take half of the slots until the codes have expired, so a single thread has none.
+    exports = site.slots // 4
+    site.enqueue("export", exports, 60)
+    site.enqueue("export", exports, 60, failures=1, failure_seconds=3, delay=0)
+    wait_until(lambda: len(site.tasks.read_attempts("export")) == exports, "the first failures")
+    time.sleep(1)
+    site.enqueue("code", 2 * site.slots, 0.2, failures=1, failure_seconds=2, task="expiring")
+    return site.measure("code")
+
+
+def retry_under_rate(site: Site) -> float:
+    delay = 1
+    get_queue().set_rate("2/s", site.tasks.LIMITED_GROUP)
+    site.enqueue("flaky", 5, 0.3, failures=1, failure_seconds=0.3, delay=delay, task="limited")
+    site.enqueue("backlog", 115, 0.3, task="limited")
+    retried_at = {attempt.number: attempt.started_at for attempt in site.wait_for("flaky")}
+    return max(
+        retried_at.get(attempt.number, math.inf) - attempt.ended_at - delay
+        for attempt in site.tasks.read_attempts("flaky")
+        if not attempt.has_succeeded
+    )
+
+
 def fail_once_beside_hang(site: Site) -> float:
     site.start_hang(4 * site.slots, 4)
     for _ in range(10):
@@ -195,6 +220,8 @@ WORKLOADS: dict[str, Callable[[Site], float]] = {
     "30% of calls of 3 s fail": place_slow_flaky_orders,
     "Events beside a dead endpoint (median)": deliver_beside_dead_endpoint,
     "A charge's retry beside retried exports": charge_beside_exports,
+    "Codes time out once while exports run": send_codes_beside_exports,
+    "Lateness of retries under a task's rate": retry_under_rate,
     "One failure beside a hang of 4 s (p90)": fail_once_beside_hang,
     "Waiting retries after `reshard`": reshard_waiting_retries,
     "A mail beside a hang of 1 s (p90)": send_mails_beside_hang,
