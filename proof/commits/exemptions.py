@@ -90,7 +90,7 @@ def was_pruned(history: History, ended_at: Iterable[float], again_at: float) -> 
 @_exempts(
     "dead letter overtaken",
     GUARANTEES,
-    "A group that you let continue without a message gives up that message's place in the order.",
+    "If you let a group continue without a message, that message loses its place in the order.",
 )
 def has_given_up_place(
     history: History, message: Publication, overtaken_at: float, later: Publication | None = None

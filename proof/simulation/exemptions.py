@@ -254,7 +254,7 @@ def _is_left_by_purge(history: History, violation: Violation) -> bool:
 @_exemption(
     "skipped message",
     "docs/concepts/guarantees.md",
-    "A group that you let continue without a message gives up that message's place in the order.",
+    "If you let a group continue without a message, that message loses its place in the order.",
 )
 def _has_given_up_place(history: History, violation: Violation) -> bool:
     """The later message was first claimed after the skip began, and before a redrive had ended."""
