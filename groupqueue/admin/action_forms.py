@@ -32,7 +32,7 @@ from groupqueue.admin.filter_params import parse_cutoff, parse_dead_letter_filte
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.operations.bulk_jobs import JobKind
-from groupqueue.core.operations.dead_steps import MAX_CHECKED, DeadSteps, describe_orphans
+from groupqueue.core.operations.dead_steps import MAX_CHECKED, describe_orphans
 from groupqueue.core.operations.job_order import Change
 from groupqueue.core.operations.redrive_guard import is_explicit
 from groupqueue.exceptions import InvalidArgument
@@ -158,27 +158,6 @@ class AdminAction(NamedTuple):
     """Reads which messages the action would release, in case a job is still cancelling them."""
 
 
-def warn_about_drop(steps: DeadSteps) -> str:
-    """Say how many later steps a deletion frees, and what to do with them."""
-    freed = steps.find_waiting()
-    if not freed:
-        return ""
-    choice = _(
-        "If those were run again or done in another way, redrive the later steps. Otherwise, delete"
-        " them too."
-    )
-    if len({ref.group for ref in freed}) == 1 and steps.is_complete:
-        advice = _("To find them, filter Dead letters by that group.")
-    elif steps.are_all_set_aside(freed):
-        advice = _("To find them, filter Dead letters by the reason “group”.")
-    else:
-        advice = _(
-            "To find them, filter Dead letters by each of their groups. If there are many, use the"
-            " command “group_queues drop” instead, which lists them."
-        )
-    return f"{later_steps.warn_about_freed(freed, is_exact=steps.is_complete)} {choice} {advice}"
-
-
 def _outdated_form() -> InvalidArgument:
     return InvalidArgument(
         _("The form doesn't specify which items to act on. Reload the page and try again.")
@@ -254,7 +233,7 @@ def _warn_about_job(queue: Queue, kind: JobKind, selection: DeadLetterFilter) ->
         only_waiting=kind == "drop",
     )
     if kind == "drop":
-        return warn_about_drop(steps)
+        return later_steps.warn_about_drop(steps, is_submitted=True)
     orphans = later_steps.find_orphans(queue, steps, is_explicit=is_explicit(selection))
     return describe_orphans(orphans)
 

@@ -331,6 +331,9 @@ def test_delete_names_the_groups_whose_steps_it_frees(
     form = get_selection_form(shop, "drop", charges)
     assert "groups: order-1, order-2." in form.text
     assert "group_queues drop" in form.text
+    result = shop.submit(form)
+    assert "groups: order-1, order-2." in result
+    assert "group_queues drop" not in result  # By now, it would list nothing.
 
 
 def test_advice_after_running_an_expired_charge_again_ships_the_order(
