@@ -216,15 +216,12 @@ def test_call_that_was_claimed_before_the_pause_is_cancelled_if_it_is_given_back
 def test_scan_finds_calls_that_a_worker_moves_to_subgroups(
     mailing: Mailing, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    mailing.create(concurrency=30)
+    mailing.create(concurrency=1, concurrency_key="{number}" + "x" * 64)  # Scanned in pages.
     mailing.enqueue(31)
     mailing.queue.pause_topic(MAIL)
-    for number in range(5):  # Long names make Redis scan the groups in several pages.
-        publish("note", 0, group=f"{number:070}")
-        mailing.queue.pause(f"{number:070}")
     monkeypatch.setattr(calls.common, "MAX_LISTED_PER_CALL", 6)
 
-    with after_call("scan_messages", 2, run_until_empty):
+    with after_call("scan_messages", 3, run_until_empty):
         run_cli(*CANCEL_TOPIC)
 
     assert get_counts(mailing) == ("done", 31, 31, 0)
