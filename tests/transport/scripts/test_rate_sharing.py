@@ -17,6 +17,8 @@ from groupqueue.core.settlements import Settlement
 from tests.management.conftest import run_cli
 from tests.reports.problem_site import Site
 
+pytestmark = pytest.mark.slow
+
 HOUR_MS = 3_600_000
 
 
