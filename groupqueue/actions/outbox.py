@@ -15,7 +15,6 @@ from groupqueue.exceptions import GroupQueueError
 from groupqueue.outbox.backlog import Backlog, get_backlog, get_outbox_databases
 from groupqueue.outbox.inbox.transaction import autocommit
 from groupqueue.outbox.row_inspector import OutboxRow, list_rows, translate_errors
-from groupqueue.reports.outbox_rows import describe_unsent
 
 
 def relay(context: ActionContext, rejected: Literal["retry", "drop"] | None) -> ActionResult:
@@ -41,14 +40,12 @@ def relay(context: ActionContext, rejected: Literal["retry", "drop"] | None) -> 
     return context.record(result, count=sent + deleted)
 
 
-def send_topic(queue: str, topic: str) -> None:
-    """Send the outbox if it may have messages of a topic, because a job only cancels in Redis.
+def send_rows(queue: str) -> None:
+    """Bring unsent and lost messages to Redis, because a job can only cancel them there.
 
     A large transaction leaves most of its rows to the workers, and none may be running. If sending
-    fails, `describe_unsent` reports the rows that remain.
+    fails, `describe_unsent` reports the rows that remain in the outbox.
     """
-    if not describe_unsent(queue, topic):
-        return
     for using in get_outbox_databases(queue):
         from groupqueue.actions import outbox_tables  # noqa: PLC0415 - needs the outbox app
 

@@ -72,11 +72,11 @@ def pause_and_cancel(
     try:
         result = submit_job(context, "cancel", topic, per_second=per_second, until=until)
     except InvalidArgument as error:  # There are too many jobs, or the queue is being resharded.
-        text = _("%(topic)s is paused, but nothing was cancelled: %(error)s")
+        text = _("Paused %(topic)s, but nothing was cancelled: %(error)s")
         return make_result("paused", text, topic=topic, error=error)
     warnings = tuple(dict.fromkeys((*paused.warnings, *result.warnings)))
     reminder = _(
-        "%s is paused. When the job is done, check on its page that no unwanted calls remain, and"
+        "Paused %s. When the job is done, check on its page that no unwanted calls remain, and"
         " then resume it."
     )
     return replace(result, warnings=warnings).with_warning(reminder % topic)

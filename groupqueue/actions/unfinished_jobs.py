@@ -18,7 +18,12 @@ from groupqueue.core.identifiers import new_id
 from groupqueue.core.inspection.stored_messages import MessagePage
 from groupqueue.core.operations.bulk_jobs import JobView, read_open_jobs
 from groupqueue.core.operations.bulk_runner import run_job
-from groupqueue.core.operations.job_order import Change, find_predecessors, is_unfinished, overtakes
+from groupqueue.core.operations.job_order import (
+    Change,
+    find_predecessors,
+    is_unfinished,
+    select_overtaken,
+)
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable, WrongKeyType
 from groupqueue.queues import Queue
 from groupqueue.queues.base import MAX_PAGE_SIZE
@@ -43,9 +48,7 @@ def find_overtaken(queue: Queue, get_change: Callable[[], Change | None]) -> lis
             raise
         return []  # The action may only need another shard.
     change = get_change() if jobs else None
-    if change is None:
-        return []
-    return [job for job in jobs if job.request and overtakes(change, job.request)]
+    return select_overtaken(change, jobs) if change else []
 
 
 def refuse_overtaking(queue: Queue, get_change: Callable[[], Change | None]) -> ActionResult | None:
@@ -66,6 +69,11 @@ def refuse_overtaking(queue: Queue, get_change: Callable[[], Change | None]) -> 
 def read_group_change(queue: Queue, group: str) -> Change:
     """Return the change of an action that lets a group continue."""
     return Change("release", _get_topics(queue.peek(group, limit=MAX_PAGE_SIZE)), group)
+
+
+def read_rate_change(queue: Queue, group: str | None) -> Change:
+    """Return the change of setting the rate limit of a group, or of the queue."""
+    return read_group_change(queue, group)._replace(kind="rate") if group else Change("rate")
 
 
 def read_arrival_change(queue: Queue, details: MessageDetails) -> Change:

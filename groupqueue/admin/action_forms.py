@@ -26,6 +26,7 @@ from groupqueue.actions.base import ActionContext, ActionResult
 from groupqueue.actions.unfinished_jobs import (
     read_arrival_change,
     read_group_change,
+    read_rate_change,
     read_removal_change,
 )
 from groupqueue.admin.filter_params import parse_cutoff, parse_dead_letter_filter, parse_halt_filter
@@ -311,7 +312,8 @@ GROUP_ACTIONS: Actions = {
     "rate": AdminAction(
         lambda context, form: queues.set_rate(
             context, form.get_text("rate") or "default", form.group
-        )
+        ),
+        read_change=lambda queue, form: read_rate_change(queue, form.group),
     ),
     "set-tier": AdminAction(
         lambda context, form: groups.set_tier(context, form.group, form.get_int("tier"))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import getpass
+import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -105,6 +106,11 @@ def audited(handle: Handler) -> Handler:
         return replace(output, warnings=context.record(result, target, count=count).warnings)
 
     return wrapper
+
+
+def has_terminal() -> bool:
+    """Return whether a user can answer a prompt."""
+    return bool(sys.stdin and sys.stdin.isatty())
 
 
 def get_action_context(queue: Queue, name: str, reason: str = "") -> ActionContext:

@@ -76,6 +76,7 @@ RELEASES: dict[str, list[Action]] = {
     ],
     "behind a lease": ["release list --yes", Click("release", "group")],
     "behind a paused task": [f"resume-topic {PREPARE}"],
+    "behind a rate": ["rate none --group list", Click("rate", "group", (("rate", "none"),))],
     "dead": ["redrive --all", "redrive --all --background", Click("redrive", "dead")],
 }
 SHAPES: dict[str, dict[str, Any]] = {
@@ -92,7 +93,9 @@ def needs_pause(hold: str, removal: Action, release: Action) -> bool:
     if hold == "no workers":
         return removal in (*CANCELLATIONS[:2], WITH_RATE)
     name = release.action if isinstance(release, Click) else release
-    return removal == WITH_RATE and (hold == "behind a paused task" or name.startswith("cancel"))
+    return removal == WITH_RATE and (
+        hold == "behind a paused task" or name.startswith(("cancel", "rate"))
+    )
 
 
 def get_cases() -> Iterator[Any]:
@@ -134,6 +137,9 @@ def hold_mailing(site: Mailing, hold: str, shape: str) -> str:
         site.command(commands[hold])
     elif hold in (*options, "behind a halt"):
         site.fail()
+    elif hold == "behind a rate":
+        site.command("rate 1/h --group list")
+        run_until_empty()
     elif hold == "behind a lease":
         site.helper.claim()
     return str(results[0].id)

@@ -29,6 +29,7 @@ from tests.admin.conftest import admin_url, get_page
 from tests.durable.conftest import relay
 from tests.management.conftest import run_cli
 from tests.management.job_runner import send_heartbeat
+from tests.tasks.conftest import Define
 from tests.tasks.mailing import MAIL, Mailing, mailing  # noqa: F401
 from tests.tasks.operated_shop import answer
 
@@ -112,6 +113,27 @@ def test_command_cancels_calls_that_no_worker_has_sent_from_the_outbox(
     assert (mailing.sent, get_counts(mailing)) == ([], ("done", 3, 3, 0))
 
 
+def test_command_cancels_calls_that_redis_has_lost(mailing: Mailing) -> None:
+    mailing.create()
+    mailing.enqueue()
+    relay()
+    mailing.helper.client.flushdb()
+
+    run_cli(*CANCEL_TOPIC)
+    relay()
+    run_until_empty()
+
+    assert (mailing.sent, get_counts(mailing)) == ([], ("done", 3, 3, 0))
+
+
+def test_repeated_command_reports_the_earlier_job(mailing: Mailing) -> None:
+    mailing.create()
+    mailing.enqueue()
+    mailing.queue.submit(CANCEL)
+
+    assert "3 of 3" in run_cli(*CANCEL_TOPIC).stderr
+
+
 def test_terminal_shows_progress(mailing: Mailing, monkeypatch: pytest.MonkeyPatch) -> None:
     mailing.create()
     mailing.enqueue(5)
@@ -173,6 +195,7 @@ def test_call_that_was_claimed_to_be_parked_is_cancelled(
     else:
         mailing.helper.client.flushdb()
         relay()
+        mailing.queue.resume_topic(MAIL)  # The database's copy of the pause may be restored.
     mailing.tasks.mail.enqueue(100)
     run_until_empty()
 
@@ -211,6 +234,45 @@ def test_call_that_was_claimed_before_the_pause_is_cancelled_if_it_is_given_back
     run_cli(*CANCEL_TOPIC)
 
     assert get_counts(mailing) == ("done", 1, int(is_given_back), int(not is_given_back))
+
+
+@pytest.mark.parametrize("ending", ["succeeded", "failed", "killed"])
+def test_running_call_of_a_paused_task_finishes_but_is_not_delivered_again(
+    mailing: Mailing, define: Define, sleep: mock.Mock, ending: str
+) -> None:
+    def cancel() -> None:
+        wait_for_next_ms(mailing.helper.client)
+        mailing.command(f"pause-topic {MAIL}")
+        mailing.command(" ".join(CANCEL_TOPIC))
+        mailing.command(f"resume-topic {MAIL}")
+
+    source = """
+        from groupqueue.tasks import raise_if_cancelled
+
+        @task(group="list")
+        def mail():
+            if ending != "killed" and not calls:
+                cancel()
+            raise_if_cancelled()
+            calls.append(1)
+            assert ending != "failed"
+    """
+    mailing.create()
+    tasks = define(source, cancel=cancel, ending=ending)
+    result = tasks.mail.enqueue()
+    sleep.side_effect = None
+
+    if ending == "killed":
+        mailing.helper.claim()
+        cancel()
+        get_transport().recover("worker-1", 0, is_dead=True)
+    run_until_empty(raise_errors=False, advance_parked=True)
+
+    result.refresh()
+    assert tasks.calls == ([] if ending == "killed" else [1])
+    assert result.status == ("SUCCESSFUL" if ending == "succeeded" else "FAILED")
+    assert (get_counts(mailing), mailing.queue.peek("list").depth) == (("done", 1, 0, 1), 0)
+    assert not mailing.queue.check_integrity().faults
 
 
 def test_scan_finds_calls_that_a_worker_moves_to_subgroups(
@@ -399,6 +461,30 @@ def test_job_with_a_rate_delays_no_unrelated_action(mailing: Mailing) -> None:
     mailing.command(f"cancel-topic {MAIL} --yes")
 
     assert [job.state for job in mailing.queue.jobs()] == ["waiting", "waiting", "done"]
+
+
+def test_job_behind_one_with_a_rate_does_not_delay_a_cancellation(mailing: Mailing) -> None:
+    mailing.create()
+    mailing.helper.dead_letter("dead")
+    mailing.enqueue()
+    mailing.command("redrive --topic note --background --per-second 0.01")
+    mailing.command("redrive --group dead --background")
+
+    for command in ("stop --yes", " ".join(CANCEL_TOPIC), "start"):
+        mailing.command(command)
+
+    assert [job.state for job in mailing.queue.jobs()] == ["waiting", "waiting", "done"]
+
+
+def test_rate_does_not_apply_to_messages_that_a_later_job_has_cancelled(mailing: Mailing) -> None:
+    mailing.create()
+    mailing.enqueue()
+    mailing.command(f"cancel-topic {MAIL} --yes --per-second 1")
+    pause = mock.Mock(side_effect=lambda _seconds: run_cli(*CANCEL_TOPIC))
+
+    job = mailing.run_job(mailing.queue.jobs()[0].id, pause=pause)
+
+    assert (job.state, pause.call_count) == ("done", 1)
 
 
 def test_admin_does_not_pause_for_an_invalid_form(mailing: Mailing) -> None:

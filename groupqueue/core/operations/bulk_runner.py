@@ -63,7 +63,7 @@ MAX_BURST_SECONDS = 0.1
 """A batch of a job with a rate limit has no more than the work of this much time."""
 LEASE_WAITS_SECONDS = (0.25, 1.25)
 """The waits before trying again to cancel a leased message, which its worker may yet give back."""
-_TOO_LATE = "Too late to cancel: %d. They had started, or were no longer in the queue."
+_TOO_LATE = "Too late to cancel: %d. They were already claimed or finished."
 _SUBGROUP_SEPARATOR = SUBGROUP_SEPARATOR.decode(errors="surrogateescape")
 
 
@@ -256,8 +256,11 @@ class _JobRunner:
         for batch in batches:
             messages = [message for step in batch.steps for message in step.messages]
             yield from self.report_progress("running", messages)
+            changes_before = self._unlogged
             yield from batch.flow
-            if job.request.per_second:
+            # A later job without a rate limit may have cancelled the same messages.
+            was_needless = job.request.kind == "cancel" and self._unlogged == changes_before
+            if job.request.per_second and not was_needless:
                 yield from self.report_progress()  # The worker may exit during the pause.
                 size = sum(step.size for step in batch.steps)
                 yield from self._throttle(size / job.request.per_second)
@@ -418,7 +421,8 @@ class _JobRunner:
                 return
             yield from self.report_progress()
             yield seconds
-            found = [(request, b"") for request in self._leased]
+            is_last_try = seconds == LEASE_WAITS_SECONDS[-1]
+            found = [(request._replace(is_last_try=is_last_try), b"") for request in self._leased]
             self._leased = []
             for batch in self._plan_cancellations(found, cancellation.MAX_BATCH_SIZE):
                 yield from self.report_progress()

@@ -1,8 +1,8 @@
 """Decide which bulk jobs must finish before an operator's later action takes effect.
 
 A job takes time, and may be waiting for a worker. An action *overtakes* it by starting, restoring
-or deleting a message that the job hasn't reached yet. A job with a rate limit can take hours, so
-it only delays the actions that would defeat its purpose.
+or deleting a message that the job hasn't reached yet. A job is *slow* if it has a rate limit, or
+waits for one that has. That can take hours, so it only delays the actions that would defeat it.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from groupqueue.core.operations.bulk_jobs import BulkJob, JobView
 class Change(NamedTuple):
     """What an action is about to do."""
 
-    kind: Literal["release", "cancel", "purge", "redrive", "drop"]
+    kind: Literal["release", "rate", "cancel", "purge", "redrive", "drop"]
     """To "release" is to let messages start that were waiting for any reason."""
     topics: Collection[str] | None = None
     """The topics and tasks of the messages that it acts on, or None for any."""
@@ -46,18 +46,48 @@ def is_unfinished(job: JobView) -> bool:
     return not job.has_applied_changes
 
 
-def overtakes(change: Change, job: BulkJob) -> bool:
-    """Return whether a change must wait for an unfinished job."""
+def select_overtaken(change: Change, jobs: Sequence[JobView]) -> list[JobView]:
+    """Return the unfinished jobs that a change must wait for. `jobs` is in order of submission."""
+    slow = _find_slow(jobs)
+    return [
+        job
+        for job in filter(is_unfinished, jobs)
+        if job.request and _overtakes(change, job.request, is_quick=job.id not in slow)
+    ]
+
+
+def find_predecessors(job: JobView, jobs: Sequence[JobView]) -> list[JobView]:
+    """Like `select_overtaken`, for one of the jobs."""
+    earlier = jobs[: jobs.index(job)]
+    slow = _find_slow(earlier)
+    return [
+        other
+        for other in filter(is_unfinished, earlier)
+        if _must_follow(job.request, other.request, is_quick=other.id not in slow)
+    ]
+
+
+def _find_slow(jobs: Sequence[JobView]) -> Collection[str]:
+    slow: dict[str, BulkJob | None] = {}
+    for job in filter(is_unfinished, jobs):
+        has_rate = job.request and job.request.per_second
+        if has_rate or any(
+            _must_follow(job.request, other, is_quick=False) for other in slow.values()
+        ):
+            slow[job.id] = job.request
+    return slow.keys()
+
+
+def _overtakes(change: Change, job: BulkJob, *, is_quick: bool) -> bool:
     earlier = Change.of_job(job)
     overlaps = _overlap(change, earlier)
-    is_quick = not job.per_second
     match job.kind, change.kind:
         case ("drop", "redrive") | ("redrive", "drop"):
             return overlaps
         case "cancel", "release" | "redrive":
             # Unless one group has been read, the job's messages may wait behind any topic.
             return overlaps or (is_quick and not change.group)
-        case "cancel", "cancel":  # Removing a group's first message releases the next.
+        case "cancel", "cancel" | "rate":  # These can release messages, but can also be urgent.
             return is_quick and (overlaps or not change.group)
         case "redrive", "release":  # A later step of any topic could pass the redriven one.
             return is_quick and _overlap(change._replace(topics=None), earlier)
@@ -66,17 +96,11 @@ def overtakes(change: Change, job: BulkJob) -> bool:
     return False
 
 
-def find_predecessors(job: JobView, jobs: Sequence[JobView]) -> list[JobView]:
-    """Return the unfinished jobs that a job must wait for. `jobs` is in order of submission."""
-    earlier = filter(is_unfinished, jobs[: jobs.index(job)])
-    return [other for other in earlier if _must_follow(job.request, other.request)]
-
-
-def _must_follow(job: BulkJob | None, earlier: BulkJob | None) -> bool:
+def _must_follow(job: BulkJob | None, earlier: BulkJob | None, *, is_quick: bool) -> bool:
     # An operator can submit one job that redrives some dead letters, and one that drops the rest.
     if _affects_dead_letters(job) and _affects_dead_letters(earlier):
         return True
-    return bool(job and earlier and overtakes(Change.of_job(job), earlier))
+    return bool(job and earlier and _overtakes(Change.of_job(job), earlier, is_quick=is_quick))
 
 
 def _affects_dead_letters(job: BulkJob | None) -> bool:

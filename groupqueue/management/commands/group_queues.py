@@ -31,6 +31,7 @@ from groupqueue.management.base import (
     Options,
     Output,
     Subcommand,
+    has_terminal,
     render_result,
 )
 from groupqueue.management.help_text import COMMON, HelpFormatter, format_examples, format_overview
@@ -166,7 +167,7 @@ class Command(BaseCommand):
         """Finish any earlier jobs, ask for confirmation if necessary, and run a subcommand."""
         if subcommand.get_prompt and not options["yes"] and subcommand.needs_confirmation(options):
             # The prompt must describe the queue as those jobs leave it.
-            if _has_terminal() and (refusal := finish_earlier_jobs(queue, options)):
+            if has_terminal() and (refusal := finish_earlier_jobs(queue, options)):
                 return render_result(refusal)
             prompt = subcommand.get_prompt(queue, options)
             _require_terminal(subcommand.name)
@@ -299,12 +300,8 @@ def _add_common_arguments(parser: CommandParser) -> None:
     )
 
 
-def _has_terminal() -> bool:
-    return bool(sys.stdin and sys.stdin.isatty())
-
-
 def _require_terminal(subcommand: str) -> None:
-    if not _has_terminal():
+    if not has_terminal():
         raise CommandError(
             f"{subcommand} requires confirmation, but stdin is not a terminal. Use --yes.",
             returncode=EXIT_USAGE,

@@ -29,7 +29,13 @@ from groupqueue.core.inspection.topic_messages import read_unfinished
 from groupqueue.core.operations.groups import count_purgeable, count_waiting
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.management import arguments
-from groupqueue.management.base import EXIT_NOT_DONE, Options, Subcommand, action_handler
+from groupqueue.management.base import (
+    EXIT_NOT_DONE,
+    Options,
+    Subcommand,
+    action_handler,
+    has_terminal,
+)
 from groupqueue.management.output import excerpt, identifier, pluralize, show_progress
 from groupqueue.management.subcommands.bulk_jobs import STOP_JOB
 from groupqueue.management.subcommands.consequences import (
@@ -67,7 +73,9 @@ from groupqueue.reports.topic_details import describe_unfinished
 _CANCELS_IN_BACKGROUND = (
     "A worker will finish the job. Calls can start meanwhile, unless the task or topic is paused."
 )
-_MAY_BE_RETRIED = "If any of those wait for a retry later, run this command again."
+_MAY_BE_RETRIED = (
+    "Calls that a worker had claimed can be retried, unless the task or topic was paused."
+)
 _PURGED_GROUP_CONTINUES = (
     "Delayed messages, and others that join the group later, will run unless it is paused."
 )
@@ -128,7 +136,7 @@ def _cancel_topic(context: ActionContext, options: Options) -> ActionResult:
 def _send_outbox(queue: Queue, options: Options) -> None:
     show_progress("Collecting the messages", options.get("stderr"))
     try:
-        outbox.send_topic(queue.name, options["topic"])
+        outbox.send_rows(queue.name)
     except KeyboardInterrupt:
         raise CommandError(
             "Interrupted. Nothing was cancelled.", returncode=EXIT_NOT_DONE
@@ -315,7 +323,8 @@ def _cancel_prompt(queue: Queue, options: Options) -> str:
 
 
 def _cancel_topic_prompt(queue: Queue, options: Options) -> str:
-    _send_outbox(queue, options)
+    if has_terminal():  # Otherwise, the command is about to be refused.
+        _send_outbox(queue, options)
     topic = options["topic"]
     codec = conf.get_config(queue.name).codec
     max_scanned = MAX_LOOKUP_CALLS * MAX_LISTED_PER_CALL

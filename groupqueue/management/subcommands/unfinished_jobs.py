@@ -16,6 +16,7 @@ from groupqueue.actions.unfinished_jobs import (
     find_overtaken,
     read_arrival_change,
     read_group_change,
+    read_rate_change,
     read_removal_change,
 )
 from groupqueue.common.command_lines import format_command_line
@@ -32,7 +33,7 @@ _GROUP_SUBCOMMANDS = ("resume", "retry", "edit", "skip", "release")
 # `cancel-topic`, `retry-topic` and --background submit jobs, which keep their own order.
 _ORDERED_SUBCOMMANDS = (
     *_GROUP_SUBCOMMANDS,
-    *("start", "resume-topic", "cancel", "reschedule", "purge", "redrive", "drop"),
+    *("start", "resume-topic", "rate", "cancel", "reschedule", "purge", "redrive", "drop"),
 )
 
 
@@ -53,8 +54,6 @@ def finish_earlier_jobs(queue: Queue, options: Options) -> ActionResult | None:
         if ended.state == "failed":
             text = f"`{verb}` has changed nothing, because job {job.id} has failed: {ended.error}"
             return ActionResult("changed", printable(text))
-        counts = f"{ended.done:,} of {ended.total:,} done"
-        _print(f"Job {job.id} has ended: {counts}. {ended.error}".rstrip(), options)
     return None
 
 
@@ -64,11 +63,11 @@ def finish_job(queue: Queue, job_id: str, options: Options, *, is_own: bool = Fa
     Raises:
         KeyboardInterrupt: After Ctrl-C. The job is then left to the workers.
     """
-    announced = {job_id} if is_own else set()
+    announced: set[str] = set()
     stream = options.get("stderr")
 
     def show(job: JobView) -> None:
-        if job.id not in announced:
+        if job.id not in announced and not (is_own and job.id == job_id):
             announced.add(job.id)
             show_progress("", stream)
             _print(_announce(queue, job), options)
@@ -78,9 +77,15 @@ def finish_job(queue: Queue, job_id: str, options: Options, *, is_own: bool = Fa
     finisher = JobFinisher(queue, show)
     try:
         with _defer_interrupt(finisher):
-            return finisher.finish(job_id)
+            ended = finisher.finish(job_id)
     finally:
         show_progress("", stream)
+    for job in queue.jobs() if announced else ():
+        if job.id in announced:
+            _print(
+                f"Job {job.id}: {job.done:,} of {job.total:,} done. {job.error}".rstrip(), options
+            )
+    return ended
 
 
 def _read_change(queue: Queue, options: Options) -> Change | None:
@@ -90,10 +95,11 @@ def _read_change(queue: Queue, options: Options) -> Change | None:
         return Change.of_job(BulkJob(kind=verb, filter=selection))
     if verb == "purge":
         return Change("purge", group=options["group"])
-    if verb == "cancel":
-        return read_removal_change(queue, look_up(queue, options["id"], options["group"] or ""))
-    if verb == "reschedule":
-        return read_arrival_change(queue, look_up(queue, options["id"], ""))
+    if verb == "rate":
+        return read_rate_change(queue, options["group"])
+    if verb in ("cancel", "reschedule"):
+        read = read_removal_change if verb == "cancel" else read_arrival_change
+        return read(queue, look_up(queue, options["id"], options.get("group") or ""))
     if verb in _GROUP_SUBCOMMANDS and options["group"] is not None:
         return read_group_change(queue, options["group"])
     return Change("release", [options["topic"]] if options.get("topic") else None)
