@@ -16,14 +16,15 @@ from groupqueue.actions.bulk import describe_job
 from groupqueue.core import calls
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.inspection.stored_messages import MessagePage
-from groupqueue.core.operations.bulk_jobs import JobView, read_open_jobs
-from groupqueue.core.operations.bulk_runner import run_job
-from groupqueue.core.operations.job_order import (
+from groupqueue.core.operations.bulk_jobs import (
     Change,
+    JobView,
     find_predecessors,
     is_unfinished,
+    read_open_jobs,
     select_overtaken,
 )
+from groupqueue.core.operations.bulk_runner import run_job
 from groupqueue.exceptions import GroupQueueError, ServerUnavailable, WrongKeyType
 from groupqueue.queues import Queue
 from groupqueue.queues.base import MAX_PAGE_SIZE

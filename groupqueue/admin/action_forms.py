@@ -32,9 +32,8 @@ from groupqueue.actions.unfinished_jobs import (
 from groupqueue.admin.filter_params import parse_cutoff, parse_dead_letter_filter, parse_halt_filter
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.inspection.halted_group_finder import HaltFilter
-from groupqueue.core.operations.bulk_jobs import JobKind
+from groupqueue.core.operations.bulk_jobs import Change, JobKind
 from groupqueue.core.operations.dead_steps import MAX_CHECKED, describe_orphans
-from groupqueue.core.operations.job_order import Change
 from groupqueue.core.operations.redrive_guard import is_explicit
 from groupqueue.exceptions import InvalidArgument
 from groupqueue.queues import Queue

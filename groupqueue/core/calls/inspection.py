@@ -262,7 +262,7 @@ class ScannedPage(NamedTuple):
 
 
 def scan_messages(
-    prefix: str, source: MessageSource | Literal["started"], limit: int, position: ScanPosition
+    prefix: str, source: MessageSource | Literal["moving"], limit: int, position: ScanPosition
 ) -> ScriptCall[ScannedPage]:
     """Read up to `limit` of a source's messages."""
     arguments = (source, validate_limit(limit), *position)

@@ -31,7 +31,14 @@ from groupqueue.core.inspection.message_status import (
 from groupqueue.core.messages import SUBGROUP_SEPARATOR, from_epoch_ms
 from groupqueue.core.operations import cancellation
 from groupqueue.core.operations.audit_log import Action, add_message_ids, record_action
-from groupqueue.core.operations.bulk_jobs import BulkJob, JobState, JobView, Progress, read_jobs
+from groupqueue.core.operations.bulk_jobs import (
+    BulkJob,
+    JobState,
+    JobView,
+    Progress,
+    find_predecessors,
+    read_jobs,
+)
 from groupqueue.core.operations.bulk_planner import (
     PAUSE_REASON,
     PartlyRedriven,
@@ -46,7 +53,6 @@ from groupqueue.core.operations.bulk_planner import (
 )
 from groupqueue.core.operations.cancellation import Canceller, GetResultMs, find_messages
 from groupqueue.core.operations.dead_steps import describe_orphans, find_deleted
-from groupqueue.core.operations.job_order import find_predecessors
 from groupqueue.core.operations.redrive_guard import RedriveGuard, describe_left
 from groupqueue.core.shard_router import Shards
 from groupqueue.exceptions import GroupQueueError, ServerOutOfMemory, ServerUnavailable, WrongShards

@@ -6,7 +6,7 @@ import dataclasses
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Literal
+from typing import Any
 
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow, ScriptCall
@@ -24,14 +24,9 @@ MAX_BATCH_SIZE = 100
 GetResultMs = Callable[[str, Any], int | None]
 """Returns a task's result retention, given its topic and payload, or None for other messages."""
 
-# This is the order in which messages move, so the scan can't miss one that a worker is moving. It
-# also puts halted heads last, whose removal lets the rest of their groups run.
-_SOURCES: tuple[MessageSource | Literal["started"], ...] = (
-    "scheduled",
-    "queued",
-    "started",
-    "halted",
-)
+# Messages move from the first to the second. Halted heads come last, because removing one lets the
+# rest of its group run.
+_SOURCES: tuple[MessageSource, ...] = ("scheduled", "queued", "halted")
 
 
 class Canceller:
@@ -143,6 +138,8 @@ def scan_unfinished(
         position: ScanPosition | None = ScanPosition()
         while position:
             limit = calls.common.MAX_LISTED_PER_CALL
-            rows, position = yield calls.inspection.scan_messages(prefix, source, limit, position)
+            rows, position = yield calls.inspection.scan_messages(
+                prefix, "moving" if source == "queued" else source, limit, position
+            )
             for name, element, _ in rows:
-                visit("queued" if source == "started" else source, name, element)
+                visit(source, name, element)

@@ -1,7 +1,7 @@
 -- scan_messages: read the messages of one source, one page per call; see reports/payload_finder.py.
 -- FLAGS no-writes
 -- KEYS[1] prefix     routing key of the shard
--- ARGV[1] source     halted | dead | queued | scheduled | started (the queued messages that are in subgroups)
+-- ARGV[1] source     halted | dead | queued | scheduled | moving
 -- ARGV[2] limit      integer  1..500
 -- ARGV[3] cursor     string   "0" at first; then a scan cursor, or the last dead letter that was read
 -- ARGV[4] following  string   the scan cursor that followed `cursor` in the previous call
@@ -12,6 +12,8 @@
 -- Invariants: read-only. A message that stays in its source throughout the scan is returned at least once, unless
 -- a redrive puts others ahead of it. Lists are read backwards, so that removing heads skips nothing. A call stops
 -- after about 2,000 steps or 4 MB.
+-- A claim can move a queued message to a subgroup that the scan has passed. The source "moving" is therefore "queued"
+-- with a second pass over the subgroups, if the shard has concurrent groups.
 --@include open_shard
 --@include reset_read_budget
 --@include format_int
@@ -24,12 +26,15 @@
 --@include get_parent_group
 --@include parse_scheduled_element
 local CHUNK_SIZE = 8 -- Small, because messages can be large.
-local HASHES = { halted = ":paused", queued = ":prio", started = ":prio", scheduled = ":scheduled:data" }
+local HASHES = { halted = ":paused", queued = ":prio", moving = ":prio", scheduled = ":scheduled:data" }
+local SECOND_PASS = "+" -- Precedes the cursor.
 
 local source = ARGV[1]
 local limit = tonumber(ARGV[2])
 -- Where the scan stands. A call can stop within a page of a hash, and even within one group's list.
 local position = { cursor = ARGV[3], following = ARGV[4], name = ARGV[5], unread = tonumber(ARGV[6]) }
+local is_second_pass = source == "moving" and string.sub(position.cursor, 1, 1) == SECOND_PASS
+if is_second_pass then position.cursor = string.sub(position.cursor, 2) end
 local shard = open_shard(KEYS[1], { "prio", "paused", "dead", "scheduled:data" })
 local prefix = shard.prefix
 local rows = {}
@@ -96,7 +101,7 @@ local function read_current_name()
   if source == "scheduled" then
     read_scheduled(position.name)
     position.unread = 0
-  elseif source == "started" and not get_parent_group(position.name) then
+  elseif is_second_pass and not get_parent_group(position.name) then
     position.unread = 0
   else
     position.unread = read_group(position.name, position.unread)
@@ -141,10 +146,11 @@ end
 local is_finished
 if source == "dead" then
   is_finished = scan_dead_letters()
-elseif source == "started" and not has_flag(shard, "wide") then
-  is_finished = true
 else
   is_finished = scan_hash()
 end
+local needs_second_pass = is_finished and source == "moving" and not is_second_pass and has_flag(shard, "wide")
+if needs_second_pass then return { rows, { SECOND_PASS .. "0", "0", "", 0 } } end
 if is_finished then return { rows } end
+if is_second_pass then position.cursor = SECOND_PASS .. position.cursor end
 return { rows, { position.cursor, position.following, position.name, position.unread } }

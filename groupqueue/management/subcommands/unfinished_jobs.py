@@ -20,8 +20,7 @@ from groupqueue.actions.unfinished_jobs import (
     read_removal_change,
 )
 from groupqueue.common.command_lines import format_command_line
-from groupqueue.core.operations.bulk_jobs import BulkJob, JobView
-from groupqueue.core.operations.job_order import Change
+from groupqueue.core.operations.bulk_jobs import BulkJob, Change, JobView
 from groupqueue.core.text_formatting import printable
 from groupqueue.management import arguments
 from groupqueue.management.base import Options
