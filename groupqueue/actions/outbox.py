@@ -41,11 +41,7 @@ def relay(context: ActionContext, rejected: Literal["retry", "drop"] | None) -> 
 
 
 def send_rows(queue: str) -> None:
-    """Bring unsent and lost messages to Redis, because a job can only cancel them there.
-
-    A large transaction leaves most of its rows to the workers, and none may be running. If sending
-    fails, `describe_unsent` reports the rows that remain in the outbox.
-    """
+    """Bring unsent and lost messages to Redis, as far as that is possible."""
     for using in get_outbox_databases(queue):
         from groupqueue.actions import outbox_tables  # noqa: PLC0415 - needs the outbox app
 

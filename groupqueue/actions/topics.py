@@ -8,17 +8,18 @@ from dataclasses import replace
 
 from django.utils.translation import gettext as _
 
-from groupqueue.actions import bulk
+from groupqueue.actions import bulk, outbox
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
+from groupqueue.actions.unfinished_jobs import find_overtaken
 from groupqueue.core.calls.common import validate_per_second
 from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.message_validation import validate_topic
-from groupqueue.core.operations.bulk_jobs import JobKind
+from groupqueue.core.operations.bulk_jobs import Change, JobKind
 from groupqueue.exceptions import InvalidArgument
 from groupqueue.handlers import get_handler
 from groupqueue.queues import Queue
 from groupqueue.reports.older_workers import describe_older_workers
-from groupqueue.reports.outbox_rows import describe_unsent
+from groupqueue.reports.outbox_rows import describe_unsent, has_unsent
 
 
 def pause(context: ActionContext, topic: str) -> ActionResult:
@@ -57,10 +58,22 @@ def submit_job(
     warnings = [_check_spelling(context.queue, topic)]
     if kind == "cancel":  # Look now, because a row that is sent later is too new for the job.
         warnings.append(describe_unsent(context.queue.name, topic))
+        warnings += _describe_slow_redrives(context.queue, topic)
     result = bulk.submit_job(context, kind, selection, per_second=per_second)
     for warning in filter(None, warnings):
         result = result.with_warning(warning)
     return result
+
+
+def collect_messages(queue: Queue, topic: str) -> None:
+    """Bring a topic's messages from the database to Redis, where a job can cancel them.
+
+    A large transaction leaves most of its rows to the workers, and none may be running. Sending the
+    backlog of other topics takes time, so that is skipped if its own calls can start meanwhile.
+    """
+    if has_unsent(queue.name, topic) is None and _can_start(queue, topic):
+        return
+    outbox.send_rows(queue.name)
 
 
 def pause_and_cancel(
@@ -88,6 +101,22 @@ def is_known(queue: Queue, topic: str) -> bool:
         return True
     trend = queue.trend()
     return any(summary.name == topic for summary in (*trend.topics, *trend.names))
+
+
+def _can_start(queue: Queue, topic: str) -> bool:
+    snapshot = queue.snapshot(limit=1)
+    if snapshot.stopped_since or any(pause.topic == topic for pause in snapshot.paused_topics):
+        return False
+    return snapshot.workers_alive > 0
+
+
+def _describe_slow_redrives(queue: Queue, topic: str) -> list[str]:
+    """Warn about the jobs that may bring back a topic's dead letters after its cancellation."""
+    redrives = find_overtaken(queue, lambda: Change("drop", [topic]))
+    awaited = find_overtaken(queue, lambda: Change("cancel", [topic])) if redrives else []
+    text = _("Job %s is still redriving dead letters, which will run. To prevent that, stop it.")
+    awaited_ids = {job.id for job in awaited}
+    return [text % job.id for job in redrives if job.id not in awaited_ids]
 
 
 def _is_imported_task(path: str) -> bool:

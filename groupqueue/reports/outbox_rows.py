@@ -48,15 +48,22 @@ def read_contents(queue: str, rows: Sequence[OutboxRow]) -> dict[OutboxRow, Cont
     return contents
 
 
-def describe_unsent(queue: str, topic: str) -> str:
-    """Say that cancelling a topic or task misses its rows in the outbox, if it may have any."""
+def has_unsent(queue: str, topic: str) -> bool | None:
+    """Return whether a topic or task has rows in the outbox, or None if that is unknown."""
     with contextlib.suppress(OutboxUnavailable):
         page = list_rows(queue, state="waiting", limit=MAX_CHECKED_ROWS)
         names = {row.topic for row in page.rows}
         for content in read_contents(queue, page.rows).values():
             names.add(get_name(content.topic, content.payload))
-        if topic not in names and page.total <= MAX_CHECKED_ROWS:
-            return ""
+        if topic in names or page.total <= MAX_CHECKED_ROWS:
+            return topic in names
+    return None
+
+
+def describe_unsent(queue: str, topic: str) -> str:
+    """Say that cancelling a topic or task misses its rows in the outbox, if it may have any."""
+    if has_unsent(queue, topic) is False:
+        return ""
     return _(
         "Messages that are still in the outbox aren't cancelled, and will run. To prevent that,"
         " keep the task or topic paused until a worker has emptied the outbox, then cancel again."

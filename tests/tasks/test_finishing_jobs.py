@@ -22,6 +22,7 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.operations import cancellation
 from groupqueue.exceptions import ServerUnavailable, TaskCancelled
+from groupqueue.reports import outbox_rows
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
 from support.servers import wait_for_next_ms
@@ -111,6 +112,27 @@ def test_command_cancels_calls_that_no_worker_has_sent_from_the_outbox(
     run_until_empty()
 
     assert (mailing.sent, get_counts(mailing)) == ([], ("done", 3, 3, 0))
+
+
+@pytest.mark.parametrize("state", ["running", "paused", "no workers"])
+def test_backlog_of_another_task_is_only_sent_while_no_call_can_start(
+    mailing: Mailing, monkeypatch: pytest.MonkeyPatch, state: str
+) -> None:
+    monkeypatch.setattr(outbox_rows, "MAX_CHECKED_ROWS", 1)
+    mailing.create()
+    with transaction.atomic():
+        mailing.tasks.prepare.enqueue()
+        mailing.enqueue()
+        connection.run_on_commit.clear()
+    if state != "no workers":
+        send_heartbeat(mailing.helper, "anna")
+    if state == "paused":
+        mailing.queue.pause_topic(MAIL)
+
+    has_warned = "outbox" in run_cli(*CANCEL_TOPIC).stderr
+
+    [job] = mailing.queue.jobs()
+    assert (job.done, has_warned) == ((0, True) if state == "running" else (3, False))
 
 
 def test_command_cancels_calls_that_redis_has_lost(mailing: Mailing) -> None:
@@ -236,43 +258,31 @@ def test_call_that_was_claimed_before_the_pause_is_cancelled_if_it_is_given_back
     assert get_counts(mailing) == ("done", 1, int(is_given_back), int(not is_given_back))
 
 
-@pytest.mark.parametrize("ending", ["succeeded", "failed", "killed"])
-def test_running_call_of_a_paused_task_finishes_but_is_not_delivered_again(
-    mailing: Mailing, define: Define, sleep: mock.Mock, ending: str
+def test_running_call_is_undisturbed_and_can_still_halt_its_group(
+    mailing: Mailing, define: Define, sleep: mock.Mock
 ) -> None:
     def cancel() -> None:
         wait_for_next_ms(mailing.helper.client)
         mailing.command(f"pause-topic {MAIL}")
         mailing.command(" ".join(CANCEL_TOPIC))
-        mailing.command(f"resume-topic {MAIL}")
 
     source = """
         from groupqueue.tasks import raise_if_cancelled
 
-        @task(group="list")
+        @task(group="list", max_attempts=1)
         def mail():
-            if ending != "killed" and not calls:
-                cancel()
+            cancel()
             raise_if_cancelled()
-            calls.append(1)
-            assert ending != "failed"
+            raise KeyError
     """
     mailing.create()
-    tasks = define(source, cancel=cancel, ending=ending)
-    result = tasks.mail.enqueue()
+    define(source, cancel=cancel).mail.enqueue()
     sleep.side_effect = None
 
-    if ending == "killed":
-        mailing.helper.claim()
-        cancel()
-        get_transport().recover("worker-1", 0, is_dead=True)
-    run_until_empty(raise_errors=False, advance_parked=True)
+    run_until_empty(raise_errors=False)
 
-    result.refresh()
-    assert tasks.calls == ([] if ending == "killed" else [1])
-    assert result.status == ("SUCCESSFUL" if ending == "succeeded" else "FAILED")
-    assert (get_counts(mailing), mailing.queue.peek("list").depth) == (("done", 1, 0, 1), 0)
-    assert not mailing.queue.check_integrity().faults
+    assert get_counts(mailing) == ("done", 1, 0, 1)
+    assert mailing.queue.explain("list").state == "halted"
 
 
 def test_scan_finds_calls_that_a_worker_moves_to_subgroups(
@@ -470,9 +480,11 @@ def test_job_behind_one_with_a_rate_does_not_delay_a_cancellation(mailing: Maili
     mailing.command("redrive --topic note --background --per-second 0.01")
     mailing.command("redrive --group dead --background")
 
-    for command in ("stop --yes", " ".join(CANCEL_TOPIC), "start"):
-        mailing.command(command)
+    mailing.command("stop --yes")
+    warnings = run_cli(*CANCEL_TOPIC).stderr
+    mailing.command("start")
 
+    assert [job.id in warnings for job in mailing.queue.jobs()] == [False, True, False]
     assert [job.state for job in mailing.queue.jobs()] == ["waiting", "waiting", "done"]
 
 

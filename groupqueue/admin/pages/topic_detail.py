@@ -198,8 +198,7 @@ def _cancel_button(details: TopicDetails, context: PageContext) -> Button:
     topic = details.name
     warning = _(
         "A worker will delete them, including the retrying and halted ones, but not those that"
-        " are running. Later messages in their groups will run without them. During a pause, the"
-        " running ones lose their retries."
+        " are running. Later messages in their groups will run without them."
     )
     released = describe_released(context.queue, topic, details.errors, get_call_formatter(context))
     unsent = describe_unsent(context.queue_name, topic)

@@ -47,7 +47,6 @@ class Cancellation(NamedTuple):
     dedup_ms: int = 0
     asks_only: bool = False
     topic: str = ""
-    is_last_try: bool = False
 
 
 def record_task(
@@ -129,7 +128,6 @@ def cancel_message(
         request.dedup_ms,
         int(request.asks_only),
         encode_name(request.topic),
-        int(request.is_last_try),
     )
     return ScriptCall(
         "cancel_message",

@@ -427,8 +427,7 @@ class _JobRunner:
                 return
             yield from self.report_progress()
             yield seconds
-            is_last_try = seconds == LEASE_WAITS_SECONDS[-1]
-            found = [(request._replace(is_last_try=is_last_try), b"") for request in self._leased]
+            found = [(request, b"") for request in self._leased]
             self._leased = []
             for batch in self._plan_cancellations(found, cancellation.MAX_BATCH_SIZE):
                 yield from self.report_progress()

@@ -17,7 +17,6 @@
 -- ARGV[13] asks_only    0 | 1    1 to change nothing unless the task is leased. "removed" then stands for any earlier
 --                                cancellation
 -- ARGV[14] topic        string   the message's topic or task, to cancel it despite a lease if that is paused; or ""
--- ARGV[15] is_last_try 0 | 1     1 to prevent the redelivery of a message that may be running, if its topic is paused
 -- Reply {"ok" | "removed" (a task, by an earlier call) | "leased" | "merged" | "gone" | "more", cursor}
 --   cursor  "<number of leading messages left to search> <version>"; the search restarts if the version has changed
 -- Invariants: see "Cancellation" in README.md. Retries are idempotent. The group is searched backwards, about 2,000
@@ -76,7 +75,6 @@ local may_be_merged = ARGV[11] == "1"
 local dedup_ms = ARGV[12]
 local asks_only = ARGV[13] == "1"
 local topic = ARGV[14]
-local is_last_try = ARGV[15] == "1"
 local shard = open_shard(KEYS[1], { "prio", "attempts", "failures", "errors", "holders", "paused", "meta",
   "scheduled", "scheduled:data", "scheduled:dedup", "ready:0", "ready:1", "ready:2", "ready:3", "ready:4" })
 local prefix = shard.prefix
@@ -162,15 +160,10 @@ local function keep_record(task_body, is_head)
   if is_head then record_first_start(task_body) end
 end
 
--- Store what mark_cancelled needs.
-local function prepare_mark()
-  if shard.move then mark_for_migration(shard, group, "key task:" .. id) end
-  redis.call("HSET", task_key, "group", group, "retention", retention_ms, "dedup", dedup_ms)
-end
-
 -- Store a task's cancellation, so that its result shows it. `state` is "asked" (to stop) or "removed".
 local function mark_task(state)
-  prepare_mark()
+  if shard.move then mark_for_migration(shard, group, "key task:" .. id) end
+  redis.call("HSET", task_key, "group", group, "retention", retention_ms, "dedup", dedup_ms)
   mark_cancelled(shard, id, state)
 end
 
@@ -231,16 +224,6 @@ local function cancel_unstarted(position, element)
   keep_record(string.sub(element, BODY_START))
   record_call(shard, operation, "1")
   if is_task then mark_task("removed") end
-end
-
--- Let a leased message run undisturbed, but cancel it if its lease ends in any other way than with a success.
-local function prevent_redelivery(position, element)
-  if is_cancelled(element) then return end
-  mark_element(position, element)
-  keep_record(string.sub(element, BODY_START), position == 1)
-  if not is_task then return end
-  prepare_mark()
-  redis.call("PEXPIRE", task_key, format_int(PENDING_TASK_TTL_MS))
 end
 
 -- Remove an unleased message from a group of `depth` messages. If it was the head, let the group continue.
@@ -326,7 +309,6 @@ if is_leased(found.position) then
     cancel_unstarted(found.position, found.element)
     return { "ok", next_cursor }
   end
-  if is_last_try and find_topic_pause(shard, topic) then prevent_redelivery(found.position, found.element) end
   if is_task and may_stop then ask_to_stop(found.position, found.element) end
   return { "leased", next_cursor }
 end

@@ -15,7 +15,6 @@ from groupqueue.actions import (
     bulk,
     cancellation,
     groups,
-    outbox,
     purging,
     queues,
     scheduled_messages,
@@ -74,7 +73,8 @@ _CANCELS_IN_BACKGROUND = (
     "A worker will finish the job. Calls can start meanwhile, unless the task or topic is paused."
 )
 _MAY_BE_RETRIED = (
-    "Calls that a worker had claimed can be retried, unless the task or topic was paused."
+    "A claimed call can still start, or be retried. To prevent that, keep the task or topic paused,"
+    " and repeat this command until no call is too late."
 )
 _PURGED_GROUP_CONTINUES = (
     "Delayed messages, and others that join the group later, will run unless it is paused."
@@ -136,7 +136,7 @@ def _cancel_topic(context: ActionContext, options: Options) -> ActionResult:
 def _send_outbox(queue: Queue, options: Options) -> None:
     show_progress("Collecting the messages", options.get("stderr"))
     try:
-        outbox.send_rows(queue.name)
+        topics.collect_messages(queue, options["topic"])
     except KeyboardInterrupt:
         raise CommandError(
             "Interrupted. Nothing was cancelled.", returncode=EXIT_NOT_DONE
