@@ -19,6 +19,7 @@ pytestmark = pytest.mark.browser
 THEMES = ("grappelli", "jazzmin", "unfold") if ALL else ("grappelli",)
 CHARGE = "tests.browser.shop.orders.charge"
 PAGES = {"Group order-17": "group/?group=order-17", f"Task {CHARGE}": f"topic/?topic={CHARGE}"}
+CHOICES = {"Cancel waiting messages": ["Pause and cancel", "Cancel without pausing"]}
 # Return the labels of the buttons that are cut off, or that another element partly covers.
 FIND_OBSTRUCTED = """buttons => buttons.filter(button => {
     button.scrollIntoView({block: "center", behavior: "instant"});
@@ -94,7 +95,8 @@ def test_theme_shows_the_heading_and_each_button_gets_its_click(
         for opener in page.locator(".controls > [popovertarget]").all():
             opener.click()
             dialog = page.locator(":popover-open")
-            expect(dialog.locator("[type=submit]")).to_have_text(opener.inner_text())
+            label = opener.inner_text()
+            expect(dialog.locator("[type=submit]")).to_have_text(CHOICES.get(label, [label]))
             assert_unobstructed(dialog)
             dialog.get_by_role("button", name="Close").click()
 
