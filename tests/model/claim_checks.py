@@ -231,10 +231,11 @@ def _create_subgroup(model: QueueModel, request: FetchRequest, lease: Lease) -> 
     )
     group.deliveries, group.failures, group.error = parent.deliveries, parent.failures, parent.error
     group.unhandled, group.unhandled_since = parent.unhandled, parent.unhandled_since
-    if parent.deliveries or parent.failures or parent.error is not None:
+    has_counter = parent.deliveries or parent.has_corrupt_counter
+    if has_counter or parent.failures or parent.error is not None:
         # The head was delivered before the group became concurrent, so discard its batch record.
         model.batches.pop(parent.key, None)
-    if parent.deliveries and parent.key in model.evidence:
+    if has_counter and parent.key in model.evidence:
         model.evidence[group.key] = model.evidence.pop(parent.key)
     parent.reset_head_state()
     model.groups[group.key] = group

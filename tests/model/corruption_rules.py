@@ -395,7 +395,9 @@ class CorruptionRules(WorkerRules):
         key, member = self._key("attempts"), self._member(group)
         self.redis.hset(key, member, "many")
         group.deliveries = 0
+        group.has_corrupt_counter = True
         self._claim_all()
+        group.has_corrupt_counter = False
         if self.redis.hget(key, member) == b"many":  # The group was not claimed.
             self.redis.hdel(key, member)
 

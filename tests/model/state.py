@@ -106,6 +106,8 @@ class Group:
     """The topic of the first message, if no worker had a handler for it."""
     is_snoozed: bool = False
     unhandled_since: int = 0
+    has_corrupt_counter: bool = False
+    """Whether `attempts` has an entry that isn't a number, and so counts as 0."""
 
     @property
     def head(self) -> Message:
@@ -123,6 +125,7 @@ class Group:
 
     def reset_head_state(self) -> None:
         """Clear the first message's counters and last error."""
+        self.has_corrupt_counter = False
         self.deliveries, self.failures, self.error = 0, 0, None
         self.unhandled, self.is_snoozed = None, False
 

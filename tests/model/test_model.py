@@ -401,6 +401,25 @@ def test_full_dead_stream_halts_a_group_unless_its_task_was_cancelled(
     machine.teardown()
 
 
+def test_group_with_a_corrupt_counter_loses_its_batch_when_it_becomes_concurrent(
+    machine_class: Callable[[], QueueMachine],
+):
+    machine, name = machine_class(), CONCURRENT_GROUPS[0]
+    machine.features = frozenset(FEATURES)
+    machine._publish([machine._make_message(name) for _ in range(2)])
+    options = {"selection": [], "preference": Preference(), "visibility_days": 1, "network": "ok"}
+    machine.fetch(worker=WORKERS[0], max_groups=1, batch=2, **options)
+    machine._publish([machine._make_message(name, width=2)])
+    machine._delete_lock(machine.model.groups[name])
+    assert machine.model.batches
+
+    machine._claim_with_corrupt_counter(machine.model.groups[name])
+
+    machine.check_state()
+    assert not machine.model.batches
+    machine.teardown()
+
+
 def test_patches_that_lower_script_limits_still_apply():
     all_scripts = [scripts.load(name) for name in scripts.names()]
     for patches in LIMIT_PATCHES:
