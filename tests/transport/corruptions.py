@@ -305,6 +305,7 @@ SCHEDULED = [
     ),
 ]
 CONCURRENT = [
+    Corruption(concurrent_leased, "DEL lock:{started}", "started lock-gone", "123"),
     Corruption(concurrent_leased, "DEL places:group", "started no-place", "123"),
     # A slot's score shows whether its message is in flight (1), waiting (0) or halted (3).
     Corruption(concurrent_leased, "ZADD places:group 0 {started}", "started no-place", "123"),

@@ -131,7 +131,10 @@ local function is_lock_gone(shard, state)
   if not state.holder then return false end -- The last lease was settled.
   -- An expired lease leaves a score in the past, unless a rate limit or a holding head has postponed the group.
   if state.is_rate_limited or state.holds_until then return false end
-  return tonumber(state.due) > shard.now_ms + TOLERANCE_MS
+  local due_ms = tonumber(state.due)
+  -- A refund for another subgroup can delete the rate's state. A deadline is a whole millisecond, unlike a rate's time.
+  if state.parent and due_ms % 1 ~= 0 then return false end
+  return due_ms > shard.now_ms + TOLERANCE_MS
 end
 
 -- Return whether a group can be claimed before its holding head is due.

@@ -9,6 +9,7 @@ import pytest
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.calls.worker import Survivor
+from groupqueue.core.operations.integrity import audit_queue
 from groupqueue.core.rate_limits import Rate, Rates
 from groupqueue.exceptions import InvalidArgument
 from tests.transport.envelopes import audit, bodies, concurrent, held, send, stat
@@ -145,6 +146,23 @@ async def test_unused_messages_are_refunded_with_any_outcome(shard: Shard):
 
                 assert [settled.word for settled in fetched.settled] == ["ok", "stale"]
                 assert get_rate_usage(shard, "a") == (2 * batch - unused, batch - unused)
+
+
+async def test_refund_does_not_make_an_expired_lease_look_deleted(shard: Shard):
+    rates = Rates(group=Rate(DAY_US))
+    await send(shard, concurrent("group"), concurrent("group"))
+    expired, unused = (await shard.turn()).leases
+    next_allowed_us = int(shard.now_ms()) * 1000 + DAY_US // 2 + 500
+    shard.redis.set(shard.named("tat:group"), f"{next_allowed_us} {next_allowed_us}", ex=86_400)
+    subgroup = b"group\xff" + expired.id.encode()
+    shard.redis.delete(shard.named("lock:").encode() + subgroup)
+    shard.redis.zadd(shard.keys.ready(0), {subgroup: 0})
+    assert not (await shard.turn(rates=rates)).leases
+
+    await shard.turn(Settlement.release(unused)._replace(unused=1), want=0, rates=rates)
+
+    assert get_rate_usage(shard, "group") == (0, 0)
+    assert not (await shard.follow(audit_queue(shard.prefix, limit=9))).faults
 
 
 async def test_refund_can_be_used_by_the_same_fetch(shard: Shard):
