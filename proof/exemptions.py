@@ -27,7 +27,7 @@ def cite_rare_case(row: int) -> str:
 FORGOTTEN_LEASE = Exemption(
     "lease lost in a failover",
     "docs/concepts/guarantees.md",
-    "Otherwise, messages can be lost, repeated or handled out of order.",
+    "If either assumption fails, messages can be lost, repeated or handled out of order.",
 )
 """The lease was granted while a failover's primary had no replica."""
 SUSPECT = Exemption(

@@ -218,8 +218,8 @@ def was_undone(history: History, started: float, ended: float) -> bool:
 @_exempts(
     "leases on two primaries",
     GUARANTEES,
-    "If Redis has two primaries or returns to an older state, the leases that span that time can"
-    " commit in either order.",
+    "If Redis has two primaries or returns to an older state, handlers that hold a lease at that"
+    " time can commit in either order.",
 )
 def may_share_group(history: History, effect: Effect) -> bool:
     """A rollback overlaps the time from the claim to the effect."""
