@@ -9,9 +9,7 @@ from dataclasses import replace
 
 from django.core.management.base import CommandParser
 
-from groupqueue.actions import (
-    bulk,
-)
+from groupqueue.actions import bulk
 from groupqueue.actions.base import ActionContext, ActionResult
 from groupqueue.common.command_lines import format_command_line
 from groupqueue.core.calls.common import chunked
