@@ -30,7 +30,7 @@ class Delivery(Generic[P_co]):
     """A message as passed to a handler, with details of the current attempt.
 
     Annotate the handler's argument as `Delivery[OrderPaid]` to validate each payload and convert it
-    to that type.
+    to that type. That requires msgspec, unless the type is a Pydantic model.
 
     A message can be delivered more than once. Use its `id` to detect duplicates, or declare the
     handler with `once=True`. A long-running handler should check `lease_lost` periodically and

@@ -52,9 +52,12 @@ class RedisTransport(Transport[Node]):
     bytes. Its methods raise `InvalidArgument` for invalid arguments, and `ServerUnavailable` if
     Redis cannot be reached.
 
+    With the prefix of a queue in your settings, `claim` also returns that queue's tasks, and `ack`
+    deletes them without running them.
+
     Example::
 
-        transport = RedisTransport(redis.Redis(), "gq:{default:0}")
+        transport = RedisTransport(redis.Redis(), "gq:{example:0}")
         transport.publish("order-1", b"payload")
         lease = transport.claim("worker-1", visibility=30)
         transport.ack(lease)

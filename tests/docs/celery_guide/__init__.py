@@ -13,7 +13,7 @@ FILES = Path(__file__).parent
 CELERY_APP = """# mysite/celery.py
 from types import SimpleNamespace
 
-app = SimpleNamespace(task=lambda name: lambda function: function)
+app = SimpleNamespace(task=lambda name, **options: lambda function: function)
 """
 
 
