@@ -29,8 +29,8 @@ GUARANTEES = "docs/concepts/guarantees.md"
 _OLDER_STATE = "The older state lacks the action"
 _BEFORE_RESTORE = "a new task starts before it's restored"
 _OWN_CRASH = (
-    "If you kill only the isolation process, or a worker dies while it's"
-    " reserved for one message, the crash counts against the message that was running."
+    "If you kill only the isolation process, or a worker that is reserved for one message dies,"
+    " the crash counts against the message that was running."
 )
 _LOST_SLOT = (
     "A call doesn't count if it runs on after losing its lease, or if it started before Redis lost"
