@@ -89,11 +89,12 @@ def _advise_on_rest(queue: Queue, redrive: ActionResult) -> str:
     if "upto" in redrive.data:
         option = f"--cutoff {redrive.data['upto']}"
     if page.total > MAX_SCANNED:  # The older ones may include such steps.
-        return f"The option `{option}` excludes the redriven messages that fail again."
+        return f"The option `{option}` excludes the messages that fail after this redrive."
     command = format_command_line(queue.name, f"drop {option}")
     return (
         f"To delete the queue's remaining dead letters, run `{command}`."
-        " If a redriven message fails again, that command will not delete it."
+        " That command keeps the messages that fail after this redrive, but deletes any that had"
+        " already failed again after an earlier one."
     )
 
 
