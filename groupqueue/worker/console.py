@@ -273,7 +273,7 @@ def _is_not_attempt(record: logging.LogRecord) -> bool:
 
 
 def _is_terminal() -> bool:
-    return sys.stderr is not None and sys.stderr.isatty()
+    return hasattr(sys.stderr, "isatty") and sys.stderr.isatty()
 
 
 def _is_routine(record: logging.LogRecord) -> bool:

@@ -8,8 +8,10 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+from django.core.management import call_command
 
 from groupqueue.management.commands import group_queues
 from support.servers import Server, free_port, guardian, start_server
@@ -18,6 +20,16 @@ from tests.management.conftest import QueueHelper, run_cli
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
+
+
+@pytest.mark.usefixtures("helper")
+def test_streams_need_no_isatty() -> None:
+    written: list[str] = []
+    stream = SimpleNamespace(write=written.append)
+
+    call_command("group_queues", "watch", "--count=1", stdout=stream, stderr=stream)
+
+    assert "default at " in "".join(written)
 
 
 def test_count_option_limits_number_of_polls(helper: QueueHelper) -> None:
