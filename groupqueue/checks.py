@@ -17,6 +17,7 @@ from django.core import checks
 from django.utils.module_loading import import_string
 
 from groupqueue import conf, handlers, registry, transport
+from groupqueue.common.command_lines import format_short_command
 from groupqueue.common.system import system
 from groupqueue.core.payload_types import PayloadMismatch
 from groupqueue.core.periodic_schedules import tick_payload
@@ -142,12 +143,14 @@ def check_outbox_schema(**_kwargs: Any) -> Messages:
     """Check that django-tenants doesn't put the outbox in tenant schemas (E009)."""
     if not conf.has_outbox_per_tenant():
         return []
+    queues = ("default",) if conf.get_errors() else conf.configured_queues()
+    commands = " and ".join(f"`{format_short_command(queue, 'relay')}`" for queue in queues)
     return [
         checks.Error(
             "'groupqueue.outbox' must not be in TENANT_APPS: workers read only the public schema,"
             " so rows left in a tenant's schema would never be sent",
             hint="List it in SHARED_APPS only, and create its tables in the public schema. For each"
-            " existing tenant, run `group_queues relay` in the tenant's schema to send any unsent"
+            f" existing tenant, run {commands} in the tenant's schema to send any unsent"
             " messages. Then drop the tenant's groupqueue_outbox tables, which would otherwise"
             " shadow the shared tables.",
             id=f"{TAG}.E009",

@@ -12,6 +12,7 @@ from django.utils.translation import ngettext
 
 from groupqueue.actions import topics
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
+from groupqueue.common.command_lines import format_short_command
 from groupqueue.conf import get_config
 from groupqueue.core import calls
 from groupqueue.core.inspection.explanations import Explanation
@@ -38,9 +39,10 @@ def pause(context: ActionContext, group: str, note: str) -> ActionResult:
         if is_empty and topics.is_known(context.queue, group):
             warning = _(
                 "The group is empty, and a topic has the same name. To stop that topic's messages,"
-                " resume the group and pause the topic, on its admin page or with `pause-topic`."
+                " resume the group and pause the topic, on its admin page or with `%s`."
             )
-            result = result.with_warning(warning)
+            command = format_short_command(context.queue.name, "pause-topic", group)
+            result = result.with_warning(warning % command)
     return context.record(result, group, count=1)
 
 

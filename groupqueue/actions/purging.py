@@ -18,6 +18,7 @@ from django.utils.translation import gettext as _
 
 from groupqueue import conf
 from groupqueue.actions.base import ActionContext, ActionResult
+from groupqueue.common.command_lines import format_short_command
 from groupqueue.core.calls.common import chunked
 from groupqueue.core.calls.inspection import MessageSource
 from groupqueue.core.inspection.partial_reads import run_unless_resharding
@@ -117,10 +118,15 @@ def purge_all(context: ActionContext, confirmed: QueueContents | None = None) ->
     warnings = _describe_remaining(queue, remaining)
     if purge.unrestored_groups:
         text = _(
-            "Groups left because Redis is too full to restore their lost messages: %d. Run"
-            " `drop-results` and try again, or use `purge GROUP`."
+            "Groups left because Redis is too full to restore their lost messages: %(count)d. Run"
+            " `%(drop_results)s` and try again, or use `%(purge)s`."
         )
-        warnings += (text % len(purge.unrestored_groups),)
+        fields = {
+            "count": len(purge.unrestored_groups),
+            "drop_results": format_short_command(queue.name, "drop-results --older-than 1h"),
+            "purge": format_short_command(queue.name, "purge", "GROUP"),
+        }
+        warnings += (text % fields,)
     if not deleted:
         return ActionResult("none", _("No messages were deleted."), data, warnings)
     result = ActionResult("ok", _("Messages deleted: %d.") % deleted.total(), data, warnings)
@@ -244,9 +250,12 @@ def _describe_remaining(queue: Queue, remaining: dict[str, int]) -> tuple[str, .
     texts = {
         "running": _("Messages left because a worker has claimed them: %d. They may be retried."),
         "other": _("Messages left because they are new, lost or unreadable: %d."),
-        "dead_letters": _("Dead letters left: %d. To delete them, run `drop --all`."),
     }
-    warnings = [texts[kind] % count for kind, count in remaining.items() if count]
+    warnings = [text % remaining[kind] for kind, text in texts.items() if remaining[kind]]
+    if remaining["dead_letters"]:
+        text = _("Dead letters left: %(count)d. To delete them, run `%(command)s`.")
+        command = format_short_command(queue.name, "drop --all")
+        warnings.append(text % {"count": remaining["dead_letters"], "command": command})
     other_queues = [name for name in conf.configured_queues() if name != queue.name]
     if other_queues:
         warnings.append(_("Other queues were not purged: %s.") % ", ".join(other_queues))

@@ -12,6 +12,7 @@ from django.utils.translation import gettext as _
 
 from groupqueue import conf
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
+from groupqueue.common.command_lines import format_short_command
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.inspection.dead_letter_reader import make_ref
 from groupqueue.core.inspection.dead_letters import DeadLetter, DeadLetterFilter
@@ -70,10 +71,11 @@ def run_again(
     result = make_result("ok", text, task=details.name, id=call_id, original_id=message_id)
     if letter and context.queue.dead_letters(DeadLetterFilter(entries=[letter.entry])).letters:
         warning = _(
-            "Its dead letter remains. Once the new call has succeeded, delete it with `drop %s`, so"
+            "Its dead letter remains. Once the new call has succeeded, delete it with `%s`, so"
             " that the task isn't repeated."
         )
-        sentences = (warning % letter.entry, _advise_on_followers(context.queue, letter))
+        command = format_short_command(context.queue.name, "drop", letter.entry)
+        sentences = (warning % command, _advise_on_followers(context.queue, letter))
         result = result.with_warning(" ".join(filter(None, sentences)))
     return context.record(result, message_id, count=1, groups=[details.group])
 

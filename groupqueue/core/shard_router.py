@@ -307,7 +307,8 @@ class Shards:
             rejection.args = (
                 f"shards 0 and {rejection.shard} of queue {self.queue!r} have conflicting"
                 " layouts, because Redis has lost data during resharding; run"
-                " `manage.py group_queues reshard` again, with the same options",
+                f" `manage.py group_queues reshard --queue {self.queue}` again, with the same"
+                " options",
             )
             raise rejection
         return self.layout

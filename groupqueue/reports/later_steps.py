@@ -13,6 +13,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from groupqueue import conf
+from groupqueue.common.command_lines import format_short_command
 from groupqueue.core.inspection.dead_letter_reader import DeadLetterRef
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.operations.dead_steps import DeadSteps, read_dead_steps
@@ -104,7 +105,7 @@ def warn_about_freed(freed: Sequence[DeadLetterRef], *, is_exact: bool) -> str:
     return _fill(text, freed, is_exact=is_exact)
 
 
-def warn_about_drop(steps: DeadSteps, *, is_submitted: bool) -> str:
+def warn_about_drop(steps: DeadSteps, *, is_submitted: bool, queue: str = "default") -> str:
     """Say how many later steps a deletion in the admin frees, and what to do with them."""
     freed = steps.find_waiting()
     if not freed:
@@ -127,7 +128,7 @@ def warn_about_drop(steps: DeadSteps, *, is_submitted: bool) -> str:
             _("To find them, filter Dead letters by each of these groups: %s.") % names
         )
         if len(groups) > MAX_NAMED_GROUPS or not steps.is_complete:
-            sentences.append(_advise_on_other_groups(is_submitted=is_submitted))
+            sentences.append(_advise_on_other_groups(queue, is_submitted=is_submitted))
     return " ".join(sentences)
 
 
@@ -139,16 +140,14 @@ def describe_unchecked() -> str:
     )
 
 
-def _advise_on_other_groups(*, is_submitted: bool) -> str:
+def _advise_on_other_groups(queue: str, *, is_submitted: bool) -> str:
     if is_submitted:  # `drop` can only list the steps behind the dead letters that it deletes.
         return _(
             "For the other groups, filter by the reason “group”, and check each group's page: that"
             " list can include steps that still wait for another failure."
         )
-    return _(
-        "To list those of the other groups too, don't delete here, but with the command"
-        " “group_queues drop”."
-    )
+    text = _("To list those of the other groups too, don't delete here, but with the command “%s”.")
+    return text % format_short_command(queue, "drop")
 
 
 def _fill(text: str, refs: Sequence[DeadLetterRef], *, is_exact: bool = True) -> str:

@@ -25,6 +25,7 @@ class QueueSummary(NamedTuple):
     """The counts that show whether a queue needs attention."""
 
     messages: MessageCounts
+    scheduled: int
     dead_letters: int
     is_stopped: bool
     unavailable_shards: Sequence[int]
@@ -64,6 +65,7 @@ def summarize_queue(queue: Queue) -> QueueSummary:
         messages = view.run(count_messages(view.shards, view.skipped, snapshot))
     return QueueSummary(
         messages=messages,
+        scheduled=snapshot.scheduled,
         dead_letters=snapshot.dead_letters,
         is_stopped=snapshot.stopped_since is not None,
         unavailable_shards=sorted(view.skipped),

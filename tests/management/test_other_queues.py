@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shlex
 from typing import Any
 
@@ -9,19 +10,43 @@ import pytest
 from django.test import Client
 
 from groupqueue import get_queue, publish
+from groupqueue.checks import check_outbox_schema
 from groupqueue.core.calls import Settlement
-from groupqueue.management import other_queues
 from groupqueue.management.commands.group_queues import SUBCOMMANDS
 from groupqueue.transport.connections import get_transport
 from support.servers import free_port
 from tests.admin.conftest import admin_url, get_page
-from tests.management.conftest import CommandResult, QueueHelper, run_cli
+from tests.management.conftest import CommandResult, QueueHelper, run_cli, type_input
 from tests.management.sharded_queue import GROUPS, SHARDS
 from tests.table_rows import row
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db]
 
 GROUP = "user:ada o'hara"
+NOTE = "This only covers queue default."
+UNKNOWN_ID = "0" * 32
+REQUIRED_ARGUMENTS = {
+    **dict.fromkeys(("explain", "peek", "history", "find", "edit"), "order"),
+    **dict.fromkeys(("pause", "resume", "retry", "release", "purge"), "order"),
+    **dict.fromkeys(("topic", "pause-topic", "resume-topic", "retry-topic", "cancel-topic"), "a"),
+    **dict.fromkeys(("message", "cancel", "run-again", "stop-job"), UNKNOWN_ID),
+    **dict.fromkeys(("outbox-retry", "outbox-delete"), UNKNOWN_ID),
+    **dict.fromkeys(("redrive", "drop"), "--all"),
+    "rate": "1/s",
+    "set-tier": "order 1",
+    "skip": f"order {UNKNOWN_ID}",
+    "reschedule": f"{UNKNOWN_ID} --delay=1h",
+    "reshard": "--to=1",
+    "kept-rows": "discard --all",
+    "drop-results": "--older-than=1h",
+}
+
+
+@pytest.fixture
+def two_queues(helper: QueueHelper, settings: Any) -> None:
+    """The empty queues "default" and "mail", each with an outbox."""
+    default = settings.GROUPQUEUE["default"] | {"OUTBOX": True}
+    settings.GROUPQUEUE = {"default": default, "mail": default}
 
 
 @pytest.fixture
@@ -125,11 +150,92 @@ def test_single_queue_needs_no_note() -> None:
     assert run_cli("errors").stdout == "no errors\n"
 
 
-def test_every_subcommand_that_looks_for_something_points_to_other_queues() -> None:
-    covered = {*other_queues._SUMMARIES, *other_queues._GROUP_READERS, *other_queues._READERS}
-    maintenance = {"publish", "stop", "relay", "kept-rows", "reshard", "drop-results"}
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.usefixtures("two_queues")
+# `publish` looks for nothing, and scripts read the message's id from the end of its output.
+@pytest.mark.parametrize("verb", sorted(SUBCOMMANDS.keys() - {"publish"}))
+def test_every_subcommand_says_that_it_covers_one_queue(verb: str, settings: Any) -> None:
+    arguments = [verb, *REQUIRED_ARGUMENTS.get(verb, "").split()]
+    if SUBCOMMANDS[verb].get_prompt:
+        arguments.append("--yes")
 
-    assert set(SUBCOMMANDS) - covered == maintenance
+    result = run_cli(*arguments)
+    assert (result.stdout + result.error).count(NOTE) == 1
+    assert NOTE not in run_cli(*arguments, "--json").stdout
+
+    settings.GROUPQUEUE = {"default": settings.GROUPQUEUE["default"]}
+    assert NOTE not in str(run_cli(*arguments))
+
+
+@pytest.mark.usefixtures("two_queues")
+def test_no_note_if_the_queue_was_chosen_or_the_group_was_found(helper: QueueHelper) -> None:
+    helper.halt("order")
+
+    for line in (
+        "explain order",
+        "retry order",
+        "purge order --yes",
+        "pause order --queue=default",
+        "rate 1/s --queue=default",
+        "stop --yes --queue=default",
+    ):
+        assert NOTE not in str(run_cli(*line.split())), line
+
+
+@pytest.mark.usefixtures("two_queues")
+def test_export_has_no_note(helper: QueueHelper) -> None:
+    helper.dead_letter("order")
+
+    assert json.loads(run_cli("dead", "--payloads").stdout)["group"] == "order"
+
+
+@pytest.mark.usefixtures("two_queues")
+def test_summary_counts_delayed_messages() -> None:
+    publish("note", 1, queue="mail", group=None, delay="1h", on_commit=False)
+    publish("note", 1, queue="mail", group="order", delay="1h", on_commit=False)
+
+    assert "0 blocked, 2 scheduled for later, 0 dead letters." in run_cli("stats").stdout
+
+
+def test_prompt_names_its_queue_if_there_are_several(
+    halted_id: str, settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    type_input(monkeypatch, "")
+    for arguments in (("purge", GROUP), ("cancel", halted_id), ("resume", "--all")):
+        *_, scope, question = run_cli(*arguments, "--queue=mail").stderr.splitlines()
+
+        assert scope == "This only applies to queue mail."
+        assert question.endswith("? [y/N] ")
+
+    settings.GROUPQUEUE = {"mail": settings.GROUPQUEUE["mail"]}
+    assert "mail" not in run_cli("purge", GROUP).stderr
+
+
+@pytest.mark.usefixtures("halted_id")
+def test_edit_that_fails_before_its_prompt_points_to_the_group() -> None:
+    assert "In queue mail, this group is halted." in run_cli("edit", GROUP, "2").error
+
+
+def test_drop_that_purge_suggests_keeps_to_its_queue(halted_id: str, helper: QueueHelper) -> None:
+    helper.dead_letter("order")
+    get_queue("mail").skip(GROUP, halted_id)
+
+    command = run_cli("purge", "--all", "--queue=mail", "--yes").stderr.split("`")[1]
+    run_cli(*shlex.split(command.removeprefix("group_queues ")), "--yes")
+
+    assert get_queue("mail").dead_letters().total == 0
+    assert helper.queue.dead_letters().total == 1
+
+
+@pytest.mark.usefixtures("two_queues")
+def test_tenant_check_suggests_relaying_each_queue(settings: Any) -> None:
+    settings.TENANT_APPS = ["groupqueue.outbox"]
+    [error] = check_outbox_schema()
+    assert "`group_queues relay` and `group_queues relay --queue=mail`" in str(error.hint)
+
+    settings.GROUPQUEUE = {"default": {"SHARDS": "invalid"}}
+    [error] = check_outbox_schema()
+    assert "`group_queues relay`" in str(error.hint)
 
 
 @pytest.mark.usefixtures("halted_id")

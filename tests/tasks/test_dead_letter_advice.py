@@ -347,7 +347,7 @@ def test_advice_after_running_an_expired_charge_again_ships_the_order(
     advice = run_cli("run-again", charge.id, "--yes").stderr
     assert work(shop) == {1: ["charge"]}
     assert "If those were run again" in shop.form("drop", "message", id=charge.id).text
-    [deletion] = re.findall(r"`(drop [^`]*)`", advice)
+    [deletion] = re.findall(r"`group_queues (drop [^`]*)`", advice)
     assert "Then redrive" in advice
     warning = run_cli(*shlex.split(deletion), "--yes").stderr
     [redrive] = re.findall(r"group_queues (redrive [^`]*)`", warning)

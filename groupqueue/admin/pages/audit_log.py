@@ -12,6 +12,7 @@ from groupqueue.admin import formatting
 from groupqueue.admin.components import Block, Column, Notice, Row, Table, numeric
 from groupqueue.admin.formatting import Cell
 from groupqueue.admin.request_state import PageContext
+from groupqueue.common.command_lines import format_short_command
 from groupqueue.core.operations.audit_log import Action, read_actions
 from groupqueue.exceptions import GroupQueueError
 
@@ -39,7 +40,8 @@ def related_actions(
 
 def actions_table(actions: Sequence[Action], context: PageContext, *, limit: int) -> Table:
     """Return a table of audit log entries, with a note if there may be more than `limit`."""
-    note = _("Showing the newest %(count)s entries. For more, run: manage.py group_queues log")
+    note = _("Showing the newest %(count)s entries. For more, run: manage.py %(command)s")
+    command = format_short_command(context.queue_name, "log")
     return Table(
         id="log",
         caption=_("Audit log, newest first"),
@@ -54,7 +56,7 @@ def actions_table(actions: Sequence[Action], context: PageContext, *, limit: int
             Column(_("Source")),
         ),
         rows=[_row(action, context) for action in actions],
-        note=note % {"count": limit} if len(actions) >= limit else "",
+        note=note % {"count": limit, "command": command} if len(actions) >= limit else "",
         empty=_("No actions have been recorded."),
     )
 

@@ -26,6 +26,7 @@ from groupqueue.admin.pages.related_messages import (
 from groupqueue.admin.pages.runs import runs_table
 from groupqueue.admin.payload_display import call_cell
 from groupqueue.admin.request_state import PageContext
+from groupqueue.common.command_lines import format_short_command
 from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.inspection.inactive_message_finder import Query
 from groupqueue.core.inspection.message_finder import (
@@ -40,6 +41,7 @@ from groupqueue.core.messages import MAX_GROUP_BYTES
 from groupqueue.core.text_formatting import printable
 from groupqueue.core.validators import validate_utf8
 from groupqueue.exceptions import GroupQueueError
+from groupqueue.reports.declared_tasks import find_task_queue
 from groupqueue.reports.inactive_messages import RelatedMessages, find_related
 from groupqueue.reports.message_details import MessageDetails, find_by_id, strip_ellipsis
 from groupqueue.reports.other_queues import get_other_queues
@@ -85,7 +87,8 @@ def get_blocks(context: PageContext) -> list[Block]:
         gaps[name] = results.gaps
     blocks = _join(exact, others, text)
     runs = Cell(_("Search runs by name"), link=context.url("runs", name=text))
-    topic = Cell(_("Open as a task or topic"), link=context.url("topic", topic=text))
+    topic_context = context.for_queue(find_task_queue(text) or context.queue_name)
+    topic = Cell(_("Open as a task or topic"), link=topic_context.url("topic", topic=text))
     return [
         Controls(buttons=(), links=[runs, topic]),
         *_summarize(blocks, [gap for queue_gaps in gaps.values() for gap in queue_gaps]),
@@ -121,7 +124,7 @@ def _search_queue(text: str, context: PageContext, *, is_selected: bool) -> _Que
         ]
     # Selecting another queue searches it with the higher limits.
     link = "" if is_selected else context.url("find", text=text)
-    gaps = [*_find_name_gaps(result, related, link), *arguments.gaps]
+    gaps = [*_find_name_gaps(name, result, related, link), *arguments.gaps]
     if queue.skipped:
         shards = ", ".join(map(str, sorted(queue.skipped)))
         gaps.append(Gap(_("Unavailable shards: %s.") % shards))
@@ -201,13 +204,16 @@ def _message_tables(
         yield replace(history_table(related.history._replace(entries=entries), context), note="")
 
 
-def _find_name_gaps(result: SearchResult, related: RelatedMessages, link: str) -> Iterator[Gap]:
+def _find_name_gaps(
+    queue: str, result: SearchResult, related: RelatedMessages, link: str
+) -> Iterator[Gap]:
     if not result.is_complete:
         text = _("Some group names or message ids. Groups scanned: %s.")
         yield Gap(text % formatting.format_number(result.scanned), link)
     if related.incomplete:
-        text = _("Some group names and message ids in: %s. “group_queues find” scans further.")
-        yield Gap(text % describe_incomplete(related), link)
+        text = _("Some group names and message ids in: %(places)s. “%(command)s” scans further.")
+        command = format_short_command(queue, "find")
+        yield Gap(text % {"places": describe_incomplete(related), "command": command}, link)
     if related.history is None:
         yield Gap(_("Finished runs, because the HISTORY setting is off."), is_permanent=True)
     elif related.history.since:

@@ -386,7 +386,7 @@ class Resharding:
             if unfinished and pause_busy:
                 self._report(
                     f"waiting for running handlers on shard {unfinished[0]} to finish; see"
-                    " `group_queues stats`"
+                    f" `group_queues stats --queue {self._shards.queue}`"
                 )
                 yield POLL_INTERVAL_SECONDS
             pause_busy = True

@@ -14,6 +14,7 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from groupqueue import conf
+from groupqueue.actions.base import ActionResult
 from groupqueue.common.system import system
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import (
@@ -35,7 +36,11 @@ from groupqueue.management.base import (
     render_result,
 )
 from groupqueue.management.help_text import COMMON, HelpFormatter, format_examples, format_overview
-from groupqueue.management.other_queues import point_to_other_queues
+from groupqueue.management.other_queues import (
+    add_queue_to_prompt,
+    describe_task_queues,
+    point_to_other_queues,
+)
 from groupqueue.management.output import (
     escape_for_stream,
     escape_output,
@@ -157,7 +162,11 @@ class Command(BaseCommand):
             raise _command_error(error) from error
 
     def _run_subcommand(self, subcommand: Subcommand, queue: Queue, options: Options) -> None:
-        result = self._handle_in_order(subcommand, queue, options)
+        try:
+            result = self._handle_in_order(subcommand, queue, options)
+        except InvalidArgument as error:  # For example, the queue has no schedule for a task.
+            lines = [printable(str(error)), *describe_task_queues(queue.name, options)]
+            raise CommandError("\n".join(lines), returncode=EXIT_USAGE) from error
         self._print(queue, result, as_json=options["json"])
         self._print_warnings(result)
         if result.exit_code:
@@ -169,10 +178,16 @@ class Command(BaseCommand):
             # The prompt must describe the queue as those jobs leave it.
             if has_terminal() and (refusal := finish_earlier_jobs(queue, options)):
                 return render_result(refusal)
-            prompt = subcommand.get_prompt(queue, options)
+            try:
+                prompt = subcommand.get_prompt(queue, options)
+            except CommandError as error:
+                if error.returncode == EXIT_NOT_DONE:  # For example, `edit` found no message.
+                    failure = render_result(ActionResult("not found", str(error)))
+                    error.args = (point_to_other_queues(queue.name, options, failure).error,)
+                raise
             _require_terminal(subcommand.name)
             if prompt:
-                self._confirm(prompt)
+                self._confirm(add_queue_to_prompt(queue.name, options, prompt))
         if refusal := finish_earlier_jobs(queue, options):
             return render_result(refusal)
         return point_to_other_queues(queue.name, options, subcommand.handle(queue, options))

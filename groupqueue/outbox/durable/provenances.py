@@ -23,6 +23,7 @@ from typing import NamedTuple
 from django.db import connections, transaction
 
 from groupqueue import conf
+from groupqueue.common.command_lines import format_short_command
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.outbox import pending_rows, queries, sql
@@ -171,11 +172,12 @@ def refresh(rows: KeptRows, stored: Provenance | None) -> None:
 
 def describe_problem(rows: KeptRows) -> str:
     """Explain that there are inherited rows, and what to do."""
+    discard = format_short_command(rows.config.name, "kept-rows discard")
+    adopt = format_short_command(rows.config.name, "kept-rows adopt")
     return (
         f"database {rows.using!r} has messages of queue {rows.config.name!r} that were published"
         " with another database and another Redis, so their groups are waiting. Run `manage.py"
-        f" group_queues kept-rows discard --queue {rows.config.name}` if it is a copy, or"
-        " `kept-rows adopt` if it replaces the original"
+        f" {discard}` if it is a copy, or `manage.py {adopt}` if it replaces the original"
     )
 
 
