@@ -20,6 +20,8 @@ RECOVERED = FOLDER / "recovered"
 OPTIONS: dict[str, Any] = {"group": "{_group}", "takes_context": True, "max_attempts": 100}
 LIMITED_OPTIONS = OPTIONS | {"group": None, "concurrency": 4, "concurrency_key": "limited"}
 LIMITED_GROUP = "groupqueue:concurrency:limited"
+DISTINCT_TASKS = [f"distinct_{number}" for number in range(10)]
+"""Copies of `run`, whose failures a worker counts separately."""
 
 logging.disable(logging.CRITICAL)
 
@@ -101,3 +103,22 @@ def limited(context: Any, *args: Any) -> None:
 @task(**LIMITED_OPTIONS)
 async def alimited(context: Any, *args: Any) -> None:
     await arun.func(context, *args)
+
+
+def _define_copies(name: str) -> None:
+    """Add copies of `run` and `arun` to this module."""
+
+    def copy(context: Any, _group: str, *args: Any) -> None:
+        run.func(context, _group, *args)
+
+    async def acopy(context: Any, _group: str, *args: Any) -> None:
+        await arun.func(context, _group, *args)
+
+    copy.__name__ = copy.__qualname__ = name
+    acopy.__name__ = acopy.__qualname__ = f"a{name}"
+    globals()[copy.__name__] = task(**OPTIONS)(copy)
+    globals()[acopy.__name__] = task(**OPTIONS)(acopy)
+
+
+for _name in DISTINCT_TASKS:
+    _define_copies(_name)

@@ -197,6 +197,23 @@ def send_mails_beside_hang(site: Site) -> float:
     return site.measure("mail", 0.9)
 
 
+def send_mails_beside_flaky_service(site: Site) -> float:
+    # The first attempts take about 60% of the slots, so unlimited retries overload the worker.
+    calls_per_second = 1.3 * site.slots / 4
+    generator = random.Random(0)  # noqa: S311
+    started_at = time.monotonic()
+    for number in range(round(140 * calls_per_second)):
+        time.sleep(max(0, started_at + number / calls_per_second - time.monotonic()))
+        failures = 0
+        while generator.random() < 0.6:
+            failures += 1
+        task = generator.choice(site.tasks.DISTINCT_TASKS)
+        site.enqueue("order", 1, 0.2, failures=failures, failure_seconds=3, task=task)
+        time.sleep(generator.random() / calls_per_second)  # Not in step with the timeouts.
+        site.enqueue("mail", 1, 0)
+    return site.measure("mail", 0.9)
+
+
 def send_mailing_beside_hang(site: Site) -> float:
     site.start_hang(24, 1)
     return send_mailing(site)
@@ -212,6 +229,8 @@ def _get_quantile(values: Sequence[float], quantile: float) -> float:
 
 
 WORKLOADS: dict[str, Callable[[Site], float]] = {
+    # The longest row comes first, so that the others run beside it.
+    "A mail beside ten flaky tasks (p90)": send_mails_beside_flaky_service,
     "Urgent codes that expire fail twice": send_codes,
     "Payments are polled five times": poll_payments,
     "Jobs are polled fifty times": poll_fifty_times,
