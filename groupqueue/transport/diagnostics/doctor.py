@@ -1,4 +1,4 @@
-"""Server checks for `doctor`: the preflight checks, plus clock, memory, Sentinel and schema."""
+"""Server checks for `doctor`: preflight, plus failed saves, clock, memory, Sentinel and schema."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from groupqueue.transport.diagnostics import preflight
 from groupqueue.transport.diagnostics.preflight import Finding
 from groupqueue.transport.diagnostics.result_sizes import estimate_results
 from groupqueue.transport.driver.client_cloning import has_sentinels
+from groupqueue.transport.error_translation import RESPONSE_ERROR
 from groupqueue.transport.redis import RedisTransport
 
 Clock = Callable[[], float]
@@ -60,12 +61,37 @@ def _check_server(
     client = transport.client_of(prefixes[0])
 
     extra = (
+        _check_saving(client, prefixes[0]),
         _check_clock_skew(client, clock),
         _check_memory(transport, prefixes),
         _check_split_protection(client, is_durable=is_durable),
         _check_schema(client, prefixes, show_shard=show_shard),
     )
     return [*findings, *(finding for finding in extra if finding is not None)]
+
+
+def _check_saving(client: redis.Redis, prefix: str) -> Finding | None:
+    try:
+        _probe_writes(client, prefix)
+    except RESPONSE_ERROR as error:
+        if str(error).startswith("MISCONF "):
+            return Finding(
+                "unavailable",
+                "error",
+                "the server rejects writes because it can't save its data to disk (MISCONF)",
+                "Check the server's log, its free disk space and memory, and the permissions of its"
+                " data directory. Until it can save, no messages are delivered, and running workers"
+                " can appear to have stopped.",
+            )
+    return None
+
+
+def _probe_writes(client: redis.Redis, prefix: str) -> None:
+    """Send a command that changes nothing, but that a server rejects while it can't save."""
+    try:
+        client.ping()
+    except RESPONSE_ERROR:  # PING may just be denied, so confirm with a required command.
+        client.delete(f"{prefix}:never-stored")
 
 
 def _check_clock_skew(client: redis.Redis, clock: Clock) -> Finding | None:
