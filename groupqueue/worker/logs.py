@@ -239,7 +239,8 @@ def _log_exhausted(
 def _log_lease_lost(delivery: Delivery, **_: Any) -> None:
     get_log_context(delivery).run(
         log.warning,
-        "Lease lost. %s",
+        "Lease lost. %s. If code that holds the GIL or a Redis outage delayed the lease's renewal,"
+        " increase the queue's VISIBILITY_TIMEOUT",
         describe_event("may run again", delivery),
         extra=get_log_fields("lease_lost", delivery),
     )
