@@ -17,7 +17,6 @@ from django.core import checks
 from django.utils.module_loading import import_string
 
 from groupqueue import conf, handlers, registry, transport
-from groupqueue.common.command_lines import format_short_command
 from groupqueue.common.system import system
 from groupqueue.core.payload_types import PayloadMismatch
 from groupqueue.core.periodic_schedules import tick_payload
@@ -143,6 +142,8 @@ def check_outbox_schema(**_kwargs: Any) -> Messages:
     """Check that django-tenants doesn't put the outbox in tenant schemas (E009)."""
     if not conf.has_outbox_per_tenant():
         return []
+    from groupqueue.common.command_lines import format_short_command  # noqa: PLC0415 - start-up
+
     queues = ("default",) if conf.get_errors() else conf.configured_queues()
     commands = " and ".join(f"`{format_short_command(queue, 'relay')}`" for queue in queues)
     return [

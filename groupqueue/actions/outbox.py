@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection
+from collections.abc import Callable, Collection
+from functools import partial
 from typing import Literal
 
 from django.db import connections
@@ -12,6 +13,7 @@ from django.utils.translation import gettext as _
 from groupqueue.actions.base import ActionContext, ActionResult
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import GroupQueueError
+from groupqueue.outbox import own_connections
 from groupqueue.outbox.backlog import Backlog, get_backlog, get_outbox_databases
 from groupqueue.outbox.inbox.transaction import autocommit
 from groupqueue.outbox.row_inspector import OutboxRow, list_rows, translate_errors
@@ -40,15 +42,32 @@ def relay(context: ActionContext, rejected: Literal["retry", "drop"] | None) -> 
     return context.record(result, count=sent + deleted)
 
 
-def send_rows(queue: str) -> None:
-    """Bring unsent and lost messages to Redis, as far as that is possible."""
-    for using in get_outbox_databases(queue):
+def send_rows(queue: str, should_send: Callable[[], bool]) -> None:
+    """Bring unsent and lost messages to Redis, as far as that is possible.
+
+    This never commits the caller's transaction, or sends its rows, which may yet be rolled back.
+    `should_send` also runs outside that transaction, because the first read of an outbox writes
+    the database's name.
+    """
+
+    def send(using: str) -> None:
         from groupqueue.actions import outbox_tables  # noqa: PLC0415 - needs the outbox app
 
-        if connections[using].in_atomic_block:  # Some rows may yet be rolled back.
+        with autocommit(using):
+            if should_send():
+                outbox_tables.relay(queue, using, None)
+
+    for using in get_outbox_databases(queue):
+        connection = connections[using]
+        if connection.in_atomic_block:
             continue
         with contextlib.suppress(GroupQueueError), translate_errors(using):
-            outbox_tables.relay(queue, using, None)
+            if not own_connections.has_manual_commits(using):
+                send(using)
+            elif own_connections.are_supported(using):
+                own_connections.run(partial(send, using), [using])
+            elif connection.vendor == "sqlite" and not _has_sqlite_transaction(using):
+                send(using)
 
 
 def retry(context: ActionContext, ids: Collection[str]) -> ActionResult:
@@ -155,6 +174,12 @@ def discard_kept_rows(
         return ActionResult("none", text, {"messages": 0})
     result = ActionResult("ok", _("Rows deleted: %d.") % deleted, {"messages": deleted})
     return context.record(result, count=deleted)
+
+
+def _has_sqlite_transaction(using: str) -> bool:
+    """Return whether a transaction is open. With autocommit off, only a write opens one."""
+    session = connections[using].connection
+    return session is not None and session.in_transaction
 
 
 def _not_found() -> ActionResult:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import functools
 import sys
 from dataclasses import replace
 
@@ -11,6 +12,7 @@ from django.utils.translation import gettext as _
 from groupqueue.actions import bulk, outbox
 from groupqueue.actions.base import ActionContext, ActionResult, make_result
 from groupqueue.actions.unfinished_jobs import find_overtaken
+from groupqueue.common.command_lines import format_short_command
 from groupqueue.core.calls.common import validate_per_second
 from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.message_validation import validate_topic
@@ -71,9 +73,13 @@ def collect_messages(queue: Queue, topic: str) -> None:
     A large transaction leaves most of its rows to the workers, and none may be running. Sending the
     backlog of other topics takes time, so that is skipped if its own calls can start meanwhile.
     """
-    if has_unsent(queue.name, topic) is None and _can_start(queue, topic):
-        return
-    outbox.send_rows(queue.name)
+
+    @functools.cache
+    def should_send() -> bool:
+        has_other_backlog = has_unsent(queue.name, topic) is None
+        return not (has_other_backlog and _can_start(queue, topic))
+
+    outbox.send_rows(queue.name, should_send)
 
 
 def pause_and_cancel(
@@ -113,10 +119,18 @@ def _can_start(queue: Queue, topic: str) -> bool:
 def _describe_slow_redrives(queue: Queue, topic: str) -> list[str]:
     """Warn about the jobs that may bring back a topic's dead letters after its cancellation."""
     redrives = find_overtaken(queue, lambda: Change("drop", [topic]))
-    awaited = find_overtaken(queue, lambda: Change("cancel", [topic])) if redrives else []
-    text = _("Job %s is still redriving dead letters, which will run. To prevent that, stop it.")
-    awaited_ids = {job.id for job in awaited}
-    return [text % job.id for job in redrives if job.id not in awaited_ids]
+    if not redrives:
+        return []
+    awaited_ids = {job.id for job in find_overtaken(queue, lambda: Change("cancel", [topic]))}
+    text = _(
+        "Job %(id)s is still redriving dead letters, which will run. To prevent that, stop it with"
+        " `%(command)s`, and cancel again."
+    )
+    return [
+        text % {"id": job.id, "command": format_short_command(queue.name, "stop-job", job.id)}
+        for job in redrives
+        if job.id not in awaited_ids
+    ]
 
 
 def _is_imported_task(path: str) -> bool:

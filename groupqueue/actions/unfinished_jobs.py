@@ -13,6 +13,7 @@ from django.utils.translation import gettext as _
 from groupqueue import conf
 from groupqueue.actions.base import ActionResult
 from groupqueue.actions.bulk import describe_job
+from groupqueue.common.command_lines import format_command_line, format_short_command
 from groupqueue.core import calls
 from groupqueue.core.identifiers import new_id
 from groupqueue.core.inspection.stored_messages import MessagePage
@@ -25,7 +26,12 @@ from groupqueue.core.operations.bulk_jobs import (
     select_overtaken,
 )
 from groupqueue.core.operations.bulk_runner import run_job
-from groupqueue.exceptions import GroupQueueError, ServerUnavailable, WrongKeyType
+from groupqueue.exceptions import (
+    GroupQueueError,
+    ServerOutOfMemory,
+    ServerUnavailable,
+    WrongKeyType,
+)
 from groupqueue.queues import Queue
 from groupqueue.queues.base import MAX_PAGE_SIZE
 from groupqueue.reports.message_details import MessageDetails
@@ -48,8 +54,15 @@ def find_overtaken(queue: Queue, get_change: Callable[[], Change | None]) -> lis
         if queue.shards.layout.in_use == 1:
             raise
         return []  # The action may only need another shard.
-    change = get_change() if jobs else None
-    return select_overtaken(change, jobs) if change else []
+    if not jobs:
+        return []
+    change = get_change()
+    if change is None:
+        return []
+    overtaken = select_overtaken(change, jobs)
+    if change.kind == "start":
+        return [job for job in overtaken if not _slowly_cancels_paused_topic(queue, job)]
+    return overtaken
 
 
 def refuse_overtaking(queue: Queue, get_change: Callable[[], Change | None]) -> ActionResult | None:
@@ -61,9 +74,12 @@ def refuse_overtaking(queue: Queue, get_change: Callable[[], Change | None]) -> 
         if job.request and job.request.kind == "cancel":
             text = _(
                 "Nothing was changed, because cancelled messages could run. A worker must first"
-                " finish this job: %s. Try again when Bulk actions shows it as done."
+                " finish this job: %(job)s. Try again when Bulk actions shows it as done. To"
+                " abandon the job, choose Stop there, or run `%(command)s`."
             )
-            return ActionResult("unfinished job", text % describe_job(job.request))
+            command = format_short_command(queue.name, "stop-job", job.id)
+            text %= {"job": describe_job(job.request), "command": command}
+            return ActionResult("unfinished job", text)
     return None
 
 
@@ -102,6 +118,8 @@ class JobFinisher:
     def __init__(self, queue: Queue, show_progress: Callable[[JobView], None]) -> None:
         self.is_interrupted = False
         """Set this to leave the job to the workers, once the current batch has been counted."""
+        self.awaited_id = ""
+        """The last job that was found to be running in another process."""
         self._queue = queue
         self._show_progress = show_progress
         self._id = new_id()
@@ -112,6 +130,7 @@ class JobFinisher:
 
         Raises:
             KeyboardInterrupt: If `is_interrupted` is set.
+            ServerOutOfMemory: If a job can't continue because Redis is full.
             ServerUnavailable: If Redis or a durable queue's database is unavailable.
         """
         while True:
@@ -126,10 +145,24 @@ class JobFinisher:
             while predecessors := find_predecessors(job, jobs):
                 job = predecessors[0]
             self._show_progress(job)
-            if self._claim(job.id, CLAIM_MS):
-                self._run(job.id)
-            else:
-                time.sleep(POLL_SECONDS)
+            try:
+                if self._claim(job.id, CLAIM_MS):
+                    self._run(job.id)
+                else:
+                    self._wait(job)
+            except ServerOutOfMemory as error:
+                command = format_command_line(self._queue.name, "stop-job", job.id)
+                raise ServerOutOfMemory(
+                    f"job {job.id} can't finish while Redis is full. Free some memory or run"
+                    f" `{command}`, and then repeat this command. {error}"
+                ) from error
+
+    def _wait(self, job: JobView) -> None:
+        self.awaited_id = job.id
+        if job.request and job.request.kind == "redrive":
+            # A full Redis rejects a redrive, and its worker would keep trying.
+            self._queue.run(self._queue.shards.each(calls.eviction.probe_memory))
+        time.sleep(POLL_SECONDS)
 
     def _run(self, job_id: str) -> None:
         def perform(call: calls.ScriptCall[Any]) -> Any:
@@ -179,6 +212,14 @@ class JobFinisher:
 
 def _read_open_jobs(queue: Queue) -> tuple[JobView, ...]:
     return queue.run(queue.shards.at(0, read_open_jobs)).jobs
+
+
+def _slowly_cancels_paused_topic(queue: Queue, job: JobView) -> bool:
+    request = job.request
+    if not (request and request.kind == "cancel" and request.per_second):
+        return False
+    pauses = queue.snapshot(limit=1).paused_topics
+    return any(pause.topic == request.filter.topic for pause in pauses)
 
 
 def _get_topics(page: MessagePage) -> set[str] | None:

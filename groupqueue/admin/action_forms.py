@@ -16,6 +16,7 @@ from groupqueue.actions import (
     cancellation,
     edit_payload,
     groups,
+    open_redrives,
     outbox,
     queues,
     reruns,
@@ -202,6 +203,11 @@ def _job_action(kind: JobKind) -> AdminAction:
     def submit(context: ActionContext, form: ActionForm) -> ActionResult:
         count = form.get_int("count") if form.get_text("count") else None
         selection = form.get_selection(kind)
+        if kind == "drop" and isinstance(selection, DeadLetterFilter):
+            if form.get_text("stop"):
+                return open_redrives.stop(context, form.get_required("redrives").split())
+            if refusal := _refuse_unseen_redrive(context.queue, selection, form):
+                return refusal
         per_second = form.per_second
         if kind == "redrive" and isinstance(selection, DeadLetterFilter) and selection.entries:
             listed = len(set(selection.entries))
@@ -223,6 +229,21 @@ def _job_action(kind: JobKind) -> AdminAction:
     return AdminAction(submit, "act_in_bulk", links_message=False)
 
 
+def _refuse_unseen_redrive(
+    queue: Queue, selection: DeadLetterFilter, form: ActionForm
+) -> ActionResult | None:
+    """Refuse a deletion if a job that its dialog didn't name is redriving the same dead letters."""
+    if not form.shown:
+        return None
+    overlap = open_redrives.sample_overlap(queue, selection)
+    shown_ids = form.get_text("redrives").split()
+    if all(job.id in shown_ids for job in overlap.jobs):
+        return None
+    advice = _("To stop the redrive or to let it finish first, choose Delete again.")
+    text = " ".join((_("Nothing was deleted."), *overlap.describe(), advice))
+    return ActionResult("changed", text, {"is_unconfirmed": True})
+
+
 def _warn_about_job(queue: Queue, kind: JobKind, selection: DeadLetterFilter) -> str:
     """Return the warning for a redrive or deletion, which its page may have missed."""
     steps = later_steps.read_steps(
@@ -233,7 +254,7 @@ def _warn_about_job(queue: Queue, kind: JobKind, selection: DeadLetterFilter) ->
         only_waiting=kind == "drop",
     )
     if kind == "drop":
-        return later_steps.warn_about_drop(steps, is_submitted=True)
+        return later_steps.warn_about_drop(steps, is_submitted=True, queue=queue.name)
     orphans = later_steps.find_orphans(queue, steps, is_explicit=is_explicit(selection))
     return describe_orphans(orphans)
 
@@ -334,7 +355,7 @@ QUEUE_ACTIONS: Actions = {
     "start": AdminAction(
         lambda context, _form: queues.start(context),
         "act_in_bulk",
-        read_change=lambda _queue, _form: Change("release"),
+        read_change=lambda _queue, _form: Change("start"),
     ),
     "pause-topic": AdminAction(
         lambda context, form: topics.pause(context, form.topic), "act_in_bulk"

@@ -65,7 +65,7 @@ def escaped_errors() -> Iterator[None]:
 def show_progress(progress: str, stream: Any = None) -> None:
     """Overwrite the progress line if the stream, by default stderr, is a terminal."""
     stream = stream or sys.stderr
-    if stream.isatty():
+    if hasattr(stream, "isatty") and stream.isatty():
         stream.write(f"\r\x1b[K{progress}")
         stream.flush()
 

@@ -124,8 +124,9 @@ class AdministrationMixin(BaseQueue):
         """Submit a bulk job for the workers to run in the background.
 
         The other methods don't wait for the job. Before you start, resume, retry, redrive or delete
-        any of its messages, poll `jobs` until the job's `is_open` is false. To keep messages from
-        starting while a job cancels them, call `pause_topic` first.
+        any of its messages, poll `jobs` until the job's `has_applied_changes` is true. For a job
+        that cancels, wait until `is_open` is false. To keep messages from starting while a job
+        cancels them, call `pause_topic` first.
 
         Args:
             job: The job. It only covers the halted groups or dead letters that exist now.

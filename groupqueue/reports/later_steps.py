@@ -105,7 +105,7 @@ def warn_about_freed(freed: Sequence[DeadLetterRef], *, is_exact: bool) -> str:
     return _fill(text, freed, is_exact=is_exact)
 
 
-def warn_about_drop(steps: DeadSteps, *, is_submitted: bool, queue: str = "default") -> str:
+def warn_about_drop(steps: DeadSteps, *, is_submitted: bool, queue: str) -> str:
     """Say how many later steps a deletion in the admin frees, and what to do with them."""
     freed = steps.find_waiting()
     if not freed:

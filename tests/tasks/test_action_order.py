@@ -191,3 +191,73 @@ def test_removed_work_is_not_released(
     assert site.sent == [100]
     assert site.queue.scheduled().total == 0
     assert not site.queue.check_integrity().faults
+
+
+# The opposite order: a job releases the mailing, and the next action removes or holds it ---------
+
+RELEASING_JOBS: list[tuple[str, Action]] = [
+    ("dead", "redrive --all --background"),
+    ("dead", Click("redrive", "dead")),
+    ("halted", "resume --all --yes --background"),
+    ("halted", Click("resume-many", "errors")),
+    ("retrying", f"retry-topic {MAIL}"),
+    ("retrying", Click("retry-topic", "topic")),
+]
+# Each hold, and the command that ends it.
+HOLDS: dict[Action, str] = {
+    "stop --yes": "start",
+    Click("stop", DASHBOARD): "start",
+    "pause list": "resume list",
+    f"pause-topic {MAIL}": f"resume-topic {MAIL}",
+    Click("pause-topic", "topic"): f"resume-topic {MAIL}",
+}
+# Each removal, and the mails that it leaves. test_undoing_redrives.py has `drop`.
+REMOVALS: dict[Action, list[int]] = {
+    f"cancel-topic {MAIL} --yes": [],
+    Click("cancel-topic", "topic"): [],
+    "purge list --yes": [],
+    "purge --all --yes": [],
+    "cancel {id} --yes": [1, 2],
+    "stop-job {job}": [],
+    Click("stop-job", "jobs"): [],
+}
+
+
+def get_opposite_cases() -> Iterator[Any]:
+    for index, (hold, job) in enumerate(RELEASING_JOBS):
+        for number, action in enumerate([*HOLDS, *REMOVALS]):
+            marks = [pytest.mark.long, pytest.mark.extended] if (index + number) % 2 else []
+            yield pytest.param(hold, job, action, marks=marks, id=f"{job}, {action}")
+
+
+@pytest.mark.parametrize(("hold", "job", "action"), list(get_opposite_cases()))
+def test_released_work_can_still_be_removed_or_held(
+    mailing: Mailing,  # noqa: F811
+    hold: str,
+    job: Action,
+    action: Action,
+) -> None:
+    def perform(step: Action, **values: str) -> None:
+        if isinstance(step, Click):
+            site.submit(open_form(site, step, message_id))
+        else:
+            site.command(step.format(id=message_id, **values))
+
+    site = mailing
+    message_id = hold_mailing(site, hold, "group")
+
+    perform(job)
+    if (hold, action) == ("halted", "pause list"):  # The operator must pause the task instead.
+        assert run_cli("pause", "list").code == 1
+        action = f"pause-topic {MAIL}"
+    perform(action, job=site.queue.jobs()[0].id)
+    site.work()
+
+    if action in HOLDS:
+        assert site.sent == []
+        site.command(HOLDS[action])
+    else:
+        site.queue.resume_topic(MAIL)
+    run_until_empty()
+    assert site.sent == REMOVALS.get(action, [0, 1, 2])
+    assert not site.queue.check_integrity().faults

@@ -13,15 +13,18 @@ from typing import Any
 from unittest import mock
 
 import pytest
+from django.core.management import call_command
 from django.db import connection, transaction
 from django.test import Client
 
 from groupqueue import BulkJob, DeadLetterFilter, HaltFilter, publish
 from groupqueue.actions import unfinished_jobs
+from groupqueue.admin.pages import DASHBOARD
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.operations import cancellation
 from groupqueue.exceptions import ServerUnavailable, TaskCancelled
+from groupqueue.outbox import own_connections
 from groupqueue.reports import outbox_rows
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
@@ -114,7 +117,7 @@ def test_command_cancels_calls_that_no_worker_has_sent_from_the_outbox(
     assert (mailing.sent, get_counts(mailing)) == ([], ("done", 3, 3, 0))
 
 
-@pytest.mark.parametrize("state", ["running", "paused", "no workers"])
+@pytest.mark.parametrize("state", ["running", "paused", "stopped", "no workers"])
 def test_backlog_of_another_task_is_only_sent_while_no_call_can_start(
     mailing: Mailing, monkeypatch: pytest.MonkeyPatch, state: str
 ) -> None:
@@ -128,6 +131,8 @@ def test_backlog_of_another_task_is_only_sent_while_no_call_can_start(
         send_heartbeat(mailing.helper, "anna")
     if state == "paused":
         mailing.queue.pause_topic(MAIL)
+    if state == "stopped":
+        mailing.queue.stop()
 
     has_warned = "outbox" in run_cli(*CANCEL_TOPIC).stderr
 
@@ -161,6 +166,27 @@ def test_terminal_shows_progress(mailing: Mailing, monkeypatch: pytest.MonkeyPat
     mailing.enqueue(5)
 
     assert "2 of 5" in answer(monkeypatch, "y\n", "cancel-topic", MAIL)
+
+
+def test_stderr_needs_no_isatty(mailing: Mailing) -> None:
+    mailing.create()
+    mailing.enqueue()
+    stream = mock.Mock(spec=["write", "flush"])
+    mailing.queue.submit(CANCEL)
+
+    call_command("group_queues", *CANCEL_TOPIC, stdout=stream, stderr=stream)
+
+    assert [(job.state, job.done) for job in mailing.queue.jobs()] == [("done", 3), ("done", 0)]
+
+
+@pytest.mark.usefixtures("_terminal_signals")
+def test_command_finishes_a_job_outside_the_main_thread(mailing: Mailing) -> None:
+    mailing.create()
+    mailing.enqueue()
+
+    own_connections.run(lambda: mailing.command(" ".join(CANCEL_TOPIC)), ["default"])
+
+    assert get_counts(mailing) == ("done", 3, 3, 0)
 
 
 def test_job_with_a_rate_stays_in_the_background(mailing: Mailing) -> None:
@@ -471,6 +497,62 @@ def test_job_with_a_rate_delays_no_unrelated_action(mailing: Mailing) -> None:
     mailing.command(f"cancel-topic {MAIL} --yes")
 
     assert [job.state for job in mailing.queue.jobs()] == ["waiting", "waiting", "done"]
+
+
+@pytest.mark.parametrize("source", ["command", "admin"])
+@pytest.mark.parametrize("options", [{"group": "list"}, {"concurrency": 2, "shards": 3}])
+def test_start_does_not_wait_for_the_slow_cancellation_of_a_paused_task(
+    mailing: Mailing, source: str, options: dict[str, Any]
+) -> None:
+    def start(_seconds: float) -> None:
+        if mailing.queue.snapshot().stopped_since:
+            if source == "admin":
+                mailing.submit(mailing.form("start", DASHBOARD))
+            else:
+                mailing.command("start")
+        assert not mailing.queue.snapshot().stopped_since
+        run_until_empty()
+
+    mailing.create(**options)
+    mailing.enqueue(5)
+    mailing.command("stop --yes")
+    mailing.command(f"pause-topic {MAIL}")
+    mailing.command(f"cancel-topic {MAIL} --yes --per-second 1")
+
+    mailing.run_job(mailing.queue.jobs()[0].id, pause=start)
+    mailing.command(f"resume-topic {MAIL}")
+    mailing.tasks.mail.enqueue(100)
+    run_until_empty()
+
+    assert (mailing.sent, get_counts(mailing)) == ([100], ("done", 5, 5, 0))
+
+
+def test_start_waits_if_only_another_task_is_paused(mailing: Mailing, sleep: mock.Mock) -> None:
+    mailing.create()
+    mailing.enqueue()
+    mailing.queue.stop()
+    mailing.queue.pause_topic("note")
+    mailing.command(f"cancel-topic {MAIL} --yes --per-second 1")
+    advice = f"stop-job {mailing.queue.jobs()[0].id}"
+    sleep.side_effect = None
+
+    assert advice in mailing.submit(mailing.form("start", DASHBOARD))
+    assert advice in run_cli("start").stderr
+    assert get_counts(mailing) == ("done", 3, 3, 0)
+
+
+def test_wait_for_the_commands_own_job_names_it(mailing: Mailing, sleep: mock.Mock) -> None:
+    def run_one_batch(*_seconds: float) -> None:
+        mailing.run_job(mailing.queue.jobs()[0].id, should_hand_over=lambda: True)
+
+    mailing.create()
+    mailing.enqueue(5)
+    sleep.side_effect = run_one_batch
+
+    with after_call("submit_job", 1, run_one_batch):
+        result = run_cli(*CANCEL_TOPIC)
+
+    assert f"stop-job {mailing.queue.jobs()[0].id}" in result.stderr
 
 
 def test_job_behind_one_with_a_rate_does_not_delay_a_cancellation(mailing: Mailing) -> None:

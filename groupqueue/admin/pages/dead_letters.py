@@ -14,6 +14,7 @@ from django.utils.translation import ngettext
 from groupqueue import conf
 from groupqueue.actions.base import ActionContext
 from groupqueue.actions.bulk import record_export
+from groupqueue.actions.open_redrives import Overlap, sample_overlap
 from groupqueue.admin import formatting, payload_display
 from groupqueue.admin.components import (
     Block,
@@ -51,6 +52,7 @@ from groupqueue.core.operations.dead_steps import (
 )
 from groupqueue.core.text_formatting import printable
 from groupqueue.exceptions import InvalidArgument, ServerUnavailable
+from groupqueue.queues import get_queue
 from groupqueue.reports import later_steps
 from groupqueue.reports.dead_letter_export import export_dead_letters
 from groupqueue.reports.effects import name_calls
@@ -325,9 +327,15 @@ def drop_button(
     description = _("Delete all matching dead letters")
     if "entry" in selection:
         description = _("Delete these dead letters")
+    overlap = _read_overlap(selection, context)
     confirmation = _("%s will be deleted, and can't be redriven afterwards.")
+    if overlap.jobs:
+        confirmation = _(
+            "You selected %s, but a redrive hasn't finished. To take it back, stop it, and then"
+            " choose Delete again. If you let it finish, only what it leaves is deleted."
+        )
     confirmation %= _name_letters(examples, total, context)
-    warning = later_steps.warn_about_drop(steps, is_submitted=False)
+    warning = later_steps.warn_about_drop(steps, is_submitted=False, queue=context.queue_name)
     may_free = any(has_steps(letter.group, letter.message.id) for letter in examples)
     if may_free and not (warning or steps.is_complete or skips_caveat):
         confirmation += f" {later_steps.describe_unchecked()}"
@@ -339,7 +347,27 @@ def drop_button(
         fields=[reason_field()] if total == 1 else [rate_field(), reason_field()],
         hidden=_get_job_fields(selection, total),
     )
-    return with_warning(button, warning)
+    return _offer_to_stop(with_warning(button, warning), overlap)
+
+
+def _read_overlap(selection: Mapping[str, str], context: PageContext) -> Overlap:
+    queue = get_queue(context.queue_name, fail_fast=True)  # The page's queue may redact filters.
+    try:
+        return sample_overlap(queue, parse_dead_letter_filter(selection))
+    except ServerUnavailable:  # The action checks again.
+        return Overlap()
+
+
+def _offer_to_stop(button: Button, overlap: Overlap) -> Button:
+    """Make a Delete dialog ask what becomes of the jobs that redrive the same dead letters."""
+    if not overlap.jobs:
+        return button
+    return replace(
+        button,
+        warnings=[*overlap.describe(), *button.warnings],
+        hidden={**button.hidden, "redrives": " ".join(job.id for job in overlap.jobs)},
+        choices=[("stop", _("Stop the redrive")), ("", _("Let it finish, and delete the rest"))],
+    )
 
 
 def _describe_redriven(

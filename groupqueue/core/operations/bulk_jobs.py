@@ -279,8 +279,9 @@ def _decode_view(job_id: str, fields: dict[str, bytes]) -> JobView:
 class Change(NamedTuple):
     """What an action is about to do."""
 
-    kind: Literal["release", "rate", "cancel", "purge", "redrive", "drop"]
-    """To "release" is to let messages start that were waiting for any reason."""
+    kind: Literal["release", "start", "rate", "cancel", "purge", "redrive", "drop"]
+    """To "release" is to let messages start that were waiting for any reason. To "start" the
+    queue releases all but those that are paused."""
     topics: Collection[str] | None = None
     """The topics and tasks of the messages that it acts on, or None for any."""
     group: str | None = None
@@ -345,12 +346,13 @@ def _overtakes(change: Change, job: BulkJob, *, is_quick: bool) -> bool:
     match job.kind, change.kind:
         case ("drop", "redrive") | ("redrive", "drop"):
             return overlaps
-        case "cancel", "release" | "redrive":
+        case "cancel", "release" | "start" | "redrive":
             # Unless one group has been read, the job's messages may wait behind any topic.
             return overlaps or (is_quick and not change.group)
         case "cancel", "cancel" | "rate":  # These can release messages, but can also be urgent.
             return is_quick and (overlaps or not change.group)
-        case "redrive", "release":  # A later step of any topic could pass the redriven one.
+        case "redrive", "release" | "start":
+            # A later step of any topic could pass the redriven one.
             return is_quick and _overlap(change._replace(topics=None), earlier)
         case "redrive", "cancel" | "purge":
             return is_quick and overlaps

@@ -252,6 +252,8 @@ class _StepReader:
 
     def _scan_shard(self, scope: DeadLetterFilter, prefix: str) -> Flow[bool]:
         shard = self._shards.number(prefix)
+        if scope.entries and all(split_entry(entry)[0] != shard for entry in scope.entries):
+            return True
         local = self._selection.in_shard(shard)
         reader = DeadLetterReader(
             prefix, self._codec, scope.in_shard(shard), newest_first=True, with_tracebacks=False

@@ -26,7 +26,7 @@ from groupqueue.core.inspection.error_summary import read_errors
 from groupqueue.core.inspection.halted_group_finder import HaltFilter
 from groupqueue.core.inspection.topic_messages import read_unfinished
 from groupqueue.core.operations.groups import count_purgeable, count_waiting
-from groupqueue.exceptions import ServerUnavailable
+from groupqueue.exceptions import ServerOutOfMemory, ServerUnavailable
 from groupqueue.management import arguments
 from groupqueue.management.base import (
     EXIT_NOT_DONE,
@@ -155,6 +155,8 @@ def _finish_cancellation(queue: Queue, submitted: ActionResult, options: Options
     except ServerUnavailable as error:
         text = f"job {job_id} hasn't finished, so run this command again: {error}"
         raise ServerUnavailable(text) from error
+    except ServerOutOfMemory as error:
+        raise ServerOutOfMemory(f"the cancellation (job {job_id}) is waiting: {error}") from error
     count = pluralize(job.done, "message")
     result = replace(
         submitted, text=f"Cancelled {count} of {identifier(options['topic'])} (job {job_id})."

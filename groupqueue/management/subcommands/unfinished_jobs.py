@@ -11,6 +11,7 @@ from functools import partial
 
 from groupqueue.actions.base import ActionResult
 from groupqueue.actions.bulk import describe_job
+from groupqueue.actions.open_redrives import Overlap, read_overlap
 from groupqueue.actions.unfinished_jobs import (
     JobFinisher,
     find_overtaken,
@@ -20,6 +21,7 @@ from groupqueue.actions.unfinished_jobs import (
     read_removal_change,
 )
 from groupqueue.common.command_lines import format_command_line
+from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.operations.bulk_jobs import BulkJob, Change, JobView
 from groupqueue.core.text_formatting import printable
 from groupqueue.management import arguments
@@ -27,6 +29,7 @@ from groupqueue.management.base import Options
 from groupqueue.management.output import escape_for_stream, show_progress
 from groupqueue.management.subcommands.consequences import look_up
 from groupqueue.queues import Queue
+from groupqueue.reports import later_steps
 
 _GROUP_SUBCOMMANDS = ("resume", "retry", "edit", "skip", "release")
 # `cancel-topic`, `retry-topic` and --background submit jobs, which keep their own order.
@@ -42,7 +45,17 @@ def finish_earlier_jobs(queue: Queue, options: Options) -> ActionResult | None:
     only_reads = verb == "edit" and options["payload"] is None and not options["set"]
     if verb not in _ORDERED_SUBCOMMANDS or options.get("background") or only_reads:
         return None
-    for job in find_overtaken(queue, partial(_read_change, queue, options)):
+    jobs = find_overtaken(queue, partial(_read_change, queue, options))
+    if jobs and verb == "drop":
+        selection = arguments.get_dead_letter_selection(options)
+        overlap = read_overlap(queue, selection, jobs)
+        deletes_the_rest = overlap.is_wider and options["yes"]
+        if overlap.jobs and not deletes_the_rest:
+            return _refuse_drop(queue, overlap)
+        # Any of the jobs could run a later step without the deleted one.
+        if overlap.jobs != jobs and not _frees_steps(queue, selection):
+            jobs = overlap.jobs
+    for job in jobs:
         try:
             ended = finish_job(queue, job.id, options)
         except KeyboardInterrupt:
@@ -57,7 +70,7 @@ def finish_earlier_jobs(queue: Queue, options: Options) -> ActionResult | None:
 
 
 def finish_job(queue: Queue, job_id: str, options: Options, *, is_own: bool = False) -> JobView:
-    """Finish a job, and show its progress. Name each job that this command didn't submit.
+    """Finish a job, and show its progress. Name each job that this command waits for.
 
     Raises:
         KeyboardInterrupt: After Ctrl-C. The job is then left to the workers.
@@ -66,11 +79,14 @@ def finish_job(queue: Queue, job_id: str, options: Options, *, is_own: bool = Fa
     stream = options.get("stderr")
 
     def show(job: JobView) -> None:
-        if job.id not in announced and not (is_own and job.id == job_id):
+        is_own_work = is_own and job.id == job_id and job.id != finisher.awaited_id
+        if job.id not in announced and not is_own_work:
             announced.add(job.id)
             show_progress("", stream)
             _print(_announce(queue, job), options)
-        counts = f"{job.done + job.failed:,} of {job.total:,}" if job.total else "searching"
+        counts = "searching"
+        if job.total:
+            counts = f"{job.done + job.failed:,} of {job.total:,}"
         show_progress(f"Job {job.id}: {counts}", stream)
 
     finisher = JobFinisher(queue, show)
@@ -79,7 +95,9 @@ def finish_job(queue: Queue, job_id: str, options: Options, *, is_own: bool = Fa
             ended = finisher.finish(job_id)
     finally:
         show_progress("", stream)
-    for job in queue.jobs() if announced else ():
+    if not announced:
+        return ended
+    for job in queue.jobs():
         if job.id in announced:
             _print(
                 f"Job {job.id}: {job.done:,} of {job.total:,} done. {job.error}".rstrip(), options
@@ -87,30 +105,53 @@ def finish_job(queue: Queue, job_id: str, options: Options, *, is_own: bool = Fa
     return ended
 
 
-def _read_change(queue: Queue, options: Options) -> Change | None:
+def _read_change(queue: Queue, options: Options) -> Change | None:  # noqa: PLR0911 - a table
     verb = options["verb"]
     if verb in ("redrive", "drop"):
         selection = arguments.get_dead_letter_selection(options)
         return Change.of_job(BulkJob(kind=verb, filter=selection))
+    if verb == "start":
+        return Change("start")
     if verb == "purge":
         return Change("purge", group=options["group"])
     if verb == "rate":
         return read_rate_change(queue, options["group"])
     if verb in ("cancel", "reschedule"):
-        read = read_removal_change if verb == "cancel" else read_arrival_change
-        return read(queue, look_up(queue, options["id"], options.get("group") or ""))
+        details = look_up(queue, options["id"], options.get("group") or "")
+        if verb == "cancel":
+            return read_removal_change(queue, details)
+        return read_arrival_change(queue, details)
     if verb in _GROUP_SUBCOMMANDS and options["group"] is not None:
         return read_group_change(queue, options["group"])
-    return Change("release", [options["topic"]] if options.get("topic") else None)
+    if options.get("topic"):
+        return Change("release", [options["topic"]])
+    return Change("release")
+
+
+def _frees_steps(queue: Queue, selection: DeadLetterFilter) -> bool:
+    return bool(later_steps.read_steps(queue, selection, only_waiting=True).find_waiting())
+
+
+def _refuse_drop(queue: Queue, overlap: Overlap) -> ActionResult:
+    lines = ["Nothing was deleted.", *overlap.describe()]
+    lines.append("To take the redrive back, stop it, and then repeat this command:")
+    for job in reversed(overlap.jobs):  # Stopping an earlier job lets the next one start.
+        lines.append(f"  {format_command_line(queue.name, 'stop-job', job.id)}")
+    lines.append("To let it finish first, and delete only what it leaves, add --background.")
+    return ActionResult("changed", "\n".join(lines))
 
 
 def _announce(queue: Queue, job: JobView) -> str:
     request = job.request
-    text = f"Finishing job {job.id} first: {describe_job(request) if request else 'unknown'}."
-    if request and request.per_second:
-        command = format_command_line(queue.name, "stop-job", job.id)
-        text += f" Its limit is {request.per_second:g} per second. To abandon it, run `{command}`."
-    return text
+    advice = f"To abandon the job, run `{format_command_line(queue.name, 'stop-job', job.id)}`."
+    if request is None:
+        return f"Finishing job {job.id} first. {advice}"
+    text = f"Finishing job {job.id} first: {describe_job(request)}."
+    if request.per_second:
+        text += f" Its limit is {request.per_second:g} per second."
+    if request.kind == "redrive":
+        text += " Calls can start meanwhile, unless they're paused or the queue is stopped."
+    return f"{text} {advice}"
 
 
 def _print(text: str, options: Options) -> None:
