@@ -23,7 +23,6 @@ from typing import NamedTuple
 from django.db import connections, transaction
 
 from groupqueue import conf
-from groupqueue.common.command_lines import format_short_command
 from groupqueue.core import calls
 from groupqueue.core.calls import Flow
 from groupqueue.outbox import pending_rows, queries, sql
@@ -172,6 +171,8 @@ def refresh(rows: KeptRows, stored: Provenance | None) -> None:
 
 def describe_problem(rows: KeptRows) -> str:
     """Explain that there are inherited rows, and what to do."""
+    from groupqueue.common.command_lines import format_short_command  # noqa: PLC0415 - start-up
+
     discard = format_short_command(rows.config.name, "kept-rows discard")
     adopt = format_short_command(rows.config.name, "kept-rows adopt")
     return (
