@@ -71,7 +71,7 @@ _ACCEPTS_ANY_GROUP = frozenset({"pause", "rate"})
 """These succeed even if the selected queue never gets a message of their group."""
 
 _TASK_ARGUMENTS = {"schedule": ("run",), "find": ("text",), "runs": ("topic", "name", "text")}
-"""The options that can hold a task's path, for subcommands where that isn't just "topic"."""
+"""The options that can hold a task's path, unless those are "topic" and, by mistake, "group"."""
 
 
 def point_to_other_queues(queue: str, options: Options, result: Output) -> Output:
@@ -109,7 +109,7 @@ def describe_task_queues(queue: str, options: Options) -> list[str]:
     if not get_other_queues(queue):
         return []
     paths = find_limited_tasks(options.get("group") or "")
-    for option in _TASK_ARGUMENTS.get(options["verb"], ("topic",)):
+    for option in _TASK_ARGUMENTS.get(options["verb"], ("topic", "group")):
         if options.get(option):
             paths.append(options[option])
     lines = []

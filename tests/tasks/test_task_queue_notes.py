@@ -104,3 +104,14 @@ def test_search_opens_a_task_in_its_queue(admin_client: Client, text: str, queue
     links = [tag["href"] or "" for _, tag in page.tags if "link-button" in (tag.get("class") or "")]
     [link] = [link for link in links if f"topic={text}" in link]
     assert f"queue={queue}" in link
+
+
+def test_task_that_is_mistaken_for_a_group_is_recognized() -> None:
+    assert NOTE % "offer" in run_cli("pause", OFFER).stdout
+
+
+@pytest.mark.parametrize("queue", ["default", "mail"])
+def test_page_of_a_task_in_another_queue_says_so(admin_client: Client, queue: str) -> None:
+    response = admin_client.get(admin_url("topic"), {"queue": queue, "topic": OFFER})
+
+    assert (NOTE % "offer" in response.text) == (queue == "default")

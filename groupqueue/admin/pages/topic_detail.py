@@ -36,6 +36,7 @@ from groupqueue.admin.payload_display import call_cell
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.error_summary import MAX_GROUPS_FOR_PAGES
 from groupqueue.core.inspection.halted_group_finder import HaltFilter
+from groupqueue.reports.declared_tasks import find_task_queue
 from groupqueue.reports.effects import describe_released
 from groupqueue.reports.older_workers import describe_older_workers
 from groupqueue.reports.outbox_rows import describe_unsent
@@ -71,6 +72,7 @@ def get_blocks(context: PageContext) -> list[Block]:
     context.titles.append(title % context.topic_cell(name).text)
     limits = read_limits(details, context)
     blocks: list[Block] = [Notice(text=text) for text in describe_topic(details)]
+    blocks += _queue_notices(name, context)
     if not details.snapshot.stopped_since:
         blocks += limit_notices(limits)
     blocks.append(
@@ -94,6 +96,16 @@ def get_blocks(context: PageContext) -> list[Block]:
     blocks += run_blocks(context, name)
     blocks += (_waiting_table(details, context), _dead_letters_table(details, context))
     return [block for block in blocks if not _is_empty_panel(block)]
+
+
+def _queue_notices(name: str, context: PageContext) -> Iterator[Notice]:
+    """Point to a task's queue, because the buttons of this page don't affect its calls there."""
+    queue = find_task_queue(name)
+    if queue and queue != context.queue_name:
+        text = _("New calls of %(task)s normally go to queue %(queue)s.")
+        url = context.for_queue(queue).url("topic", topic=name)
+        link = Cell(_("Open queue “%s”") % queue, link=url)
+        yield Notice(text=text % {"task": name, "queue": queue}, links=[link])
 
 
 def _is_empty_panel(block: Block) -> bool:
