@@ -22,6 +22,7 @@ from groupqueue.core.inspection.dead_letters import DeadLetter, DeadLetterFilter
 from groupqueue.core.inspection.recent_dead_letters import MAX_SCANNED
 from groupqueue.core.operations.bulk_jobs import BulkJob, Change, JobView
 from groupqueue.queues import Queue
+from groupqueue.reports import later_steps
 
 
 @dataclass
@@ -93,6 +94,18 @@ def sample_overlap(queue: Queue, selection: DeadLetterFilter) -> Overlap:
     return read_overlap(queue, selection, jobs, max_scanned=MAX_SCANNED)
 
 
+def find_redrives_of_freed_steps(
+    queue: Queue, selection: DeadLetterFilter, jobs: Sequence[JobView]
+) -> list[JobView]:
+    """Return those of some redrives that would run a later step once a selection is deleted."""
+    if not jobs:
+        return []
+    freed = later_steps.read_steps(queue, selection, only_waiting=True).find_waiting()
+    if not freed:
+        return []
+    return read_overlap(queue, DeadLetterFilter(entries={ref.entry for ref in freed}), jobs).jobs
+
+
 def stop(context: ActionContext, job_ids: Sequence[str]) -> ActionResult:
     """Stop some redrives in place of a deletion, and say what remains to be done."""
     context = replace(context, name="stop-job")
@@ -133,7 +146,7 @@ class _Redrive:
 
 def _describe_redriven(jobs: Sequence[JobView]) -> str:
     text = _(
-        "Calls already back in the queue: %d. A redriven call runs unless you cancel it before it"
-        " starts."
+        "Calls already put back in the queue: %d. Those that haven't started will run, unless you"
+        " pause their task and cancel them."
     )
     return text % sum(job.done for job in jobs)

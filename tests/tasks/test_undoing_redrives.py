@@ -23,7 +23,7 @@ from support.servers import wait_for_next_ms
 from tests.admin.conftest import admin_url, get_page
 from tests.docs.project import ROOT
 from tests.management.conftest import run_cli
-from tests.tasks.mailing import MAIL, Mailing, mailing  # noqa: F401
+from tests.tasks.mailing import MAIL, PREPARE, Mailing, mailing  # noqa: F401
 from tests.tasks.operated_shop import answer
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -179,6 +179,27 @@ def test_drop_does_not_free_steps_for_an_earlier_job(mailing: Mailing) -> None:
     mailing.work()
 
     assert (mailing.sent, count_dead(mailing)) == ([], 4)
+
+
+@pytest.mark.parametrize("shards", [1, 3])
+@pytest.mark.parametrize(("topic", "state"), [(MAIL, "done"), ("note", "waiting")])
+def test_drop_of_a_failed_step_only_waits_for_a_redrive_of_its_later_steps(
+    mailing: Mailing, settings: Any, topic: str, state: str, shards: int
+) -> None:
+    settings.GROUPQUEUE = {
+        "default": settings.GROUPQUEUE["default"] | {"ON_EXHAUSTED": "dead_letter_group"}
+    }
+    mailing.create(shards, group="list")
+    mailing.tasks.prepare.enqueue()
+    mailing.enqueue()
+    mailing.fail()
+    redrive(mailing, f"--topic {topic}")
+
+    mailing.command(f"drop --topic {PREPARE} --yes")
+
+    assert mailing.queue.jobs()[0].state == state
+    mailing.work()
+    assert (mailing.sent, count_dead(mailing)) == ([], 3)
 
 
 def test_nothing_is_compared_without_an_unfinished_redrive(

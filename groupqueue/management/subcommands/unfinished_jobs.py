@@ -11,7 +11,7 @@ from functools import partial
 
 from groupqueue.actions.base import ActionResult
 from groupqueue.actions.bulk import describe_job
-from groupqueue.actions.open_redrives import Overlap, read_overlap
+from groupqueue.actions.open_redrives import Overlap, find_redrives_of_freed_steps, read_overlap
 from groupqueue.actions.unfinished_jobs import (
     JobFinisher,
     find_overtaken,
@@ -21,7 +21,6 @@ from groupqueue.actions.unfinished_jobs import (
     read_removal_change,
 )
 from groupqueue.common.command_lines import format_command_line
-from groupqueue.core.inspection.dead_letters import DeadLetterFilter
 from groupqueue.core.operations.bulk_jobs import BulkJob, Change, JobView
 from groupqueue.core.text_formatting import printable
 from groupqueue.management import arguments
@@ -29,7 +28,6 @@ from groupqueue.management.base import Options
 from groupqueue.management.output import escape_for_stream, show_progress
 from groupqueue.management.subcommands.consequences import look_up
 from groupqueue.queues import Queue
-from groupqueue.reports import later_steps
 
 _GROUP_SUBCOMMANDS = ("resume", "retry", "edit", "skip", "release")
 # `cancel-topic`, `retry-topic` and --background submit jobs, which keep their own order.
@@ -52,9 +50,9 @@ def finish_earlier_jobs(queue: Queue, options: Options) -> ActionResult | None:
         deletes_the_rest = overlap.is_wider and options["yes"]
         if overlap.jobs and not deletes_the_rest:
             return _refuse_drop(queue, overlap)
-        # Any of the jobs could run a later step without the deleted one.
-        if overlap.jobs != jobs and not _frees_steps(queue, selection):
-            jobs = overlap.jobs
+        others = [job for job in jobs if job not in overlap.jobs]
+        awaited = [*overlap.jobs, *find_redrives_of_freed_steps(queue, selection, others)]
+        jobs = [job for job in jobs if job in awaited]
     for job in jobs:
         try:
             ended = finish_job(queue, job.id, options)
@@ -107,7 +105,9 @@ def finish_job(queue: Queue, job_id: str, options: Options, *, is_own: bool = Fa
 
 def _read_change(queue: Queue, options: Options) -> Change | None:  # noqa: PLR0911 - a table
     verb = options["verb"]
-    if verb in ("redrive", "drop"):
+    if verb == "drop":  # Its dead letters are compared with each redrive, whatever the filters.
+        return Change("drop")
+    if verb == "redrive":
         selection = arguments.get_dead_letter_selection(options)
         return Change.of_job(BulkJob(kind=verb, filter=selection))
     if verb == "start":
@@ -126,10 +126,6 @@ def _read_change(queue: Queue, options: Options) -> Change | None:  # noqa: PLR0
     if options.get("topic"):
         return Change("release", [options["topic"]])
     return Change("release")
-
-
-def _frees_steps(queue: Queue, selection: DeadLetterFilter) -> bool:
-    return bool(later_steps.read_steps(queue, selection, only_waiting=True).find_waiting())
 
 
 def _refuse_drop(queue: Queue, overlap: Overlap) -> ActionResult:
