@@ -20,7 +20,8 @@ from groupqueue.core.calls import Flow
 from groupqueue.core.inspection.dead_letter_reader import DeadLetterReader, validate_filter
 from groupqueue.core.inspection.dead_letters import DeadLetter, DeadLetterFilter
 from groupqueue.core.inspection.recent_dead_letters import MAX_SCANNED
-from groupqueue.core.operations.bulk_jobs import BulkJob, Change, JobView
+from groupqueue.core.operations.bulk_jobs import BulkJob, Change, JobView, select_overtaken
+from groupqueue.core.operations.redrive_guard import is_explicit
 from groupqueue.queues import Queue
 from groupqueue.reports import later_steps
 
@@ -55,6 +56,9 @@ def read_overlap(
 ) -> Overlap:
     """Read the selected dead letters, and check which of them some redrive jobs select too."""
     overlap = Overlap()
+    jobs = select_overtaken(Change.of_job(BulkJob(kind="drop", filter=selection)), jobs)
+    if not jobs:  # Each names another task, another group or other entries.
+        return overlap
     shared_ids: set[str] = set()
     scanned = 0
     codec = conf.get_config(queue.name).codec
@@ -88,9 +92,7 @@ def read_overlap(
 
 def sample_overlap(queue: Queue, selection: DeadLetterFilter) -> Overlap:
     """Like `read_overlap`, for all unfinished redrives, and quick enough for a request."""
-    jobs = find_overtaken(queue, lambda: Change.of_job(BulkJob(kind="drop", filter=selection)))
-    if not jobs:
-        return Overlap()
+    jobs = find_overtaken(queue, lambda: Change("drop"))
     return read_overlap(queue, selection, jobs, max_scanned=MAX_SCANNED)
 
 
@@ -98,12 +100,17 @@ def find_redrives_of_freed_steps(
     queue: Queue, selection: DeadLetterFilter, jobs: Sequence[JobView]
 ) -> list[JobView]:
     """Return those of some redrives that would run a later step once a selection is deleted."""
+    # Steps that were picked by their entries run whether or not the deletion waits.
+    jobs = [job for job in jobs if not is_explicit(_get_filter(job))]
     if not jobs:
         return []
     freed = later_steps.read_steps(queue, selection, only_waiting=True).find_waiting()
     if not freed:
         return []
-    return read_overlap(queue, DeadLetterFilter(entries={ref.entry for ref in freed}), jobs).jobs
+    first_entries: dict[str, str] = {}  # The first step behind a failure still holds the others.
+    for ref in sorted(freed, key=lambda ref: ref.order):
+        first_entries.setdefault(ref.cause_id, ref.entry)
+    return read_overlap(queue, DeadLetterFilter(entries=set(first_entries.values())), jobs).jobs
 
 
 def stop(context: ActionContext, job_ids: Sequence[str]) -> ActionResult:
@@ -125,9 +132,8 @@ class _Redrive:
     """A redrive job's selection on one shard."""
 
     def __init__(self, job: JobView, shard: int) -> None:
-        request = cast(BulkJob, job.request)
         self.id = job.id
-        self._filter = cast(DeadLetterFilter, request.filter).in_shard(shard)
+        self._filter = _get_filter(job).in_shard(shard)
         self._without_cutoff = replace(self._filter, cutoff=None)
         self._existing = DeadLetterFilter(cutoff=job.cutoff).in_shard(shard)
 
@@ -142,6 +148,11 @@ class _Redrive:
         if self._existing.lets_through(letter):
             return False
         return letter.redriven > 0 or self._without_cutoff.lets_through(letter)
+
+
+def _get_filter(redrive: JobView) -> DeadLetterFilter:
+    request = cast(BulkJob, redrive.request)
+    return cast(DeadLetterFilter, request.filter)
 
 
 def _describe_redriven(jobs: Sequence[JobView]) -> str:

@@ -202,6 +202,23 @@ def test_drop_of_a_failed_step_only_waits_for_a_redrive_of_its_later_steps(
     assert (mailing.sent, count_dead(mailing)) == ([], 3)
 
 
+@pytest.mark.parametrize(
+    ("selection", "sent"), [("{third} --cutoff {third}", []), ("{second}", [1])]
+)
+def test_drop_of_a_failed_step_does_not_wait_if_that_changes_nothing(
+    mailing: Mailing, selection: str, sent: list[int]
+) -> None:
+    fail_mails(mailing, group="list", on_exhausted="dead_letter_group")
+    _fourth, third, second, first, _note = mailing.queue.dead_letters().letters
+    redrive(mailing, selection.format(second=second.entry, third=third.entry))
+
+    mailing.command(f"drop {first.entry} --yes")
+
+    assert mailing.queue.jobs()[0].state == "waiting"
+    mailing.work()
+    assert mailing.sent == sent
+
+
 def test_nothing_is_compared_without_an_unfinished_redrive(
     mailing: Mailing, monkeypatch: pytest.MonkeyPatch
 ) -> None:
