@@ -28,15 +28,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from contextvars import Context, copy_context
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from asgiref.sync import sync_to_async
 
 from groupqueue.handlers.call import Call as Call  # noqa: PLC0414 - the public import path
 from groupqueue.registry.middleware import log_ignored, should_propagate
-
-if TYPE_CHECKING:
-    pass
 
 
 def partition_key(middleware: Sequence[Any], headers: Mapping[str, Any]) -> tuple[str | None, ...]:
