@@ -14,7 +14,10 @@ from groupqueue import apublish, get_queue
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport.async_redis import AsyncRedisTransport
 from groupqueue.transport.connections import get_async_transport, location, reset_transports
+from groupqueue.transport.diagnostics.tls_mismatch import get_scheme_hint
+from groupqueue.transport.error_translation import NOTHING_SENT
 from groupqueue.transport.redis import RedisTransport
+from support.servers import Server, free_port
 from tests.management.conftest import run_cli
 from tests.tls import PASSWORD, Certificates, Endpoint, endpoint, endpoint_kinds
 from tests.worker.harness import WorkerHarness
@@ -171,6 +174,65 @@ def test_connection_error_omits_password(harness: WorkerHarness, tls: Endpoint) 
         assert expected in result.error
         assert_no_password(result.error)
     assert location(QUEUE) == f"rediss://127.0.0.1:{tls.port}/0"
+
+
+# A URL with the wrong scheme ------------------------------------------------------------------
+
+
+def test_doctor_suggests_tls_for_a_tls_port(harness: WorkerHarness, tls: Endpoint) -> None:
+    for suffix in ("", "+cluster"):
+        harness.add_queue(QUEUE, CONNECTION=f"redis{suffix}://127.0.0.1:{tls.port}")
+
+        assert f"use rediss{suffix}://" in get_doctor_hint()
+
+
+def test_doctor_suggests_no_tls_for_a_plain_port(
+    harness: WorkerHarness, default_server: Server
+) -> None:
+    harness.add_queue(QUEUE, CONNECTION=default_server.url.replace("redis://", "rediss://"))
+
+    assert "use redis://" in get_doctor_hint()
+
+
+def test_doctor_suggests_no_scheme_for_other_errors(
+    harness: WorkerHarness, tls: Endpoint, unrelated_ca: Certificates, tmp_path: Path
+) -> None:
+    closed_port = free_port()
+    for url in (
+        tls.url(authority=unrelated_ca.authority),
+        tls.url().replace("sesame", "wrong"),
+        f"redis://127.0.0.1:{closed_port}",
+        f"rediss://127.0.0.1:{closed_port}",
+        f"unix://{tmp_path}/missing",
+    ):
+        harness.add_queue(QUEUE, CONNECTION=url)
+
+        assert "If the port" not in get_doctor_hint(), url
+
+
+@pytest.mark.parametrize("connection", ["unix:///socket", "embedded:///data", "mysite.get_client"])
+def test_only_tcp_urls_get_a_scheme_hint(connection: str) -> None:
+    error = redis.ConnectionError("Connection closed by server.")
+    error.add_note(NOTHING_SENT)
+
+    assert get_scheme_hint("redis://host", error)
+    assert not get_scheme_hint(connection, error)
+
+
+def test_established_connection_gets_no_scheme_hint() -> None:
+    error = redis.ConnectionError("Connection closed by server.")
+
+    assert not get_scheme_hint("redis://host", error)
+
+
+def get_doctor_hint() -> str:
+    """Return the hint that `doctor` gives for a queue that it can't read."""
+    result = run_cli("doctor", QUEUE, "--json")
+    assert result.code == 3
+    assert_no_password(result.stdout)
+    [problem] = result.document["queues"][0]["server"]
+    assert problem["id"] == "unavailable"
+    return str(problem["hint"])
 
 
 def assert_no_password(text: str) -> None:

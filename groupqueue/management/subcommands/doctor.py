@@ -32,6 +32,7 @@ from groupqueue.reports.problems.wording import expand_commands
 from groupqueue.transport.connections import shares_default_cache
 from groupqueue.transport.diagnostics import doctor
 from groupqueue.transport.diagnostics.preflight import CHECK_IDS, Finding
+from groupqueue.transport.diagnostics.tls_mismatch import get_scheme_hint
 from groupqueue.transport.shard_placement import Placement, get_placement
 
 MAX_FAULTS_SHOWN = 50
@@ -96,7 +97,8 @@ def check(queue: Queue) -> Report:
         problems = find_problems(view, view.snapshot(limit=1) if is_readable else None, outbox)
         failure = describe_skipped(view.skipped) if view.skipped else ""
     except GroupQueueError as error:
-        problems, failure = find_problems(view, None, outbox, error=str(error)), str(error)
+        problems = find_problems(view, None, outbox, error=_describe_error(queue.name, error))
+        failure = str(error)
     if any(finding.id == "memory" for finding in findings):  # These also measure the results.
         problems = [problem for problem in problems if problem.id != "memory"]
     silenced = conf.get_config(queue.name).silenced_problems
@@ -107,6 +109,11 @@ def check(queue: Queue) -> Report:
         error=failure,
         placement=placement,
     )
+
+
+def _describe_error(queue: str, error: GroupQueueError) -> str:
+    hint = get_scheme_hint(conf.get_config(queue).connection, error)
+    return f"{str(error).removesuffix('.')}. {hint}" if hint else str(error)
 
 
 def _audit(queue: Queue) -> IntegrityReport | None:
