@@ -31,15 +31,15 @@ def send_mail(*arguments):
 """
 SEND_MAILS = """
 from django.core import mail
-from django.utils.translation import gettext_lazy
+from django.utils.translation import gettext_lazy as _
 from groupqueue.testing import run_until_empty
 
 mail.outbox = []
 rich = mail.EmailMultiAlternatives(
-    gettext_lazy("Hello"), "Text", "a@example.com", ["b@example.com"], cc=["c@example.com"],
-    bcc=["d@example.com"], reply_to=["e@example.com"], headers={"X-Order": "17"},
+    _("Hello"), _("Text"), _("Shop <a@example.com>"), [_("b@example.com")], cc=[_("c@example.com")],
+    bcc=[_("d@example.com")], reply_to=[_("e@example.com")], headers={"X-Order": _("17")},
 )
-rich.attach_alternative("<p>Text</p>", "text/html")
+rich.attach_alternative(_("<p>Text</p>"), "text/html")
 html = mail.EmailMessage("HTML", "<p>Text</p>", to=["b@example.com"])
 html.content_subtype = "html"
 invoice = mail.EmailMessage("Invoice", "Text", to=["b@example.com"])
@@ -48,6 +48,7 @@ invoice.attach("invoice.pdf", bytes(range(256)))
 assert [message.send() for message in (rich, html, invoice)] == [1, 1, 1]
 assert [message.subject for message in mail.outbox] == ["Invoice"]
 assert run_until_empty("mail").processed == 2
+assert len(mail.outbox) == 3
 sent = {message.subject: message for message in mail.outbox}
 assert sent["HTML"].content_subtype == "html"
 for name in ("body", "from_email", "to", "cc", "bcc", "reply_to", "extra_headers", "alternatives"):
