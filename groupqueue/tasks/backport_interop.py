@@ -30,12 +30,13 @@ _SIGNAL_NAMES = {
     compat.task_started: "task_started",
     compat.task_finished: "task_finished",
 }
-_EXCEPTION_NAMES: dict[type[Exception], str] = {
-    compat.InvalidTask: "InvalidTaskError",
-    compat.TaskResultDoesNotExist: "TaskResultDoesNotExist",
-    compat.TaskResultMismatch: "TaskResultMismatch",
+_EXCEPTION_NAMES: dict[str, type[Exception]] = {
+    "InvalidTask": compat.InvalidTask,
+    "InvalidTaskError": compat.InvalidTask,  # django-tasks 0.12
+    "TaskResultDoesNotExist": compat.TaskResultDoesNotExist,
+    "TaskResultMismatch": compat.TaskResultMismatch,
 }
-"""The name of each exception in the backport."""
+"""The framework's exceptions, by their names in the backport."""
 _expected_error: ContextVar[BaseException | None] = ContextVar("expected_error", default=None)
 
 
@@ -92,7 +93,7 @@ def shared_exceptions() -> Iterator[None]:
     """Make Django's task exceptions catchable as the django-tasks backport's exceptions too."""
     try:
         yield
-    except tuple(_EXCEPTION_NAMES) as error:
+    except tuple(_EXCEPTION_NAMES.values()) as error:
         backport_class = _get_backport_class(error)
         if backport_class is None or isinstance(error, backport_class):
             raise
@@ -101,8 +102,8 @@ def shared_exceptions() -> Iterator[None]:
 
 def _get_backport_class(error: Exception) -> type[Exception] | None:
     module = sys.modules.get("django_tasks.exceptions")
-    for error_class, name in _EXCEPTION_NAMES.items():
-        if isinstance(error, error_class):
+    for name, error_class in _EXCEPTION_NAMES.items():
+        if isinstance(error, error_class) and hasattr(module, name):
             return getattr(module, name, None)
     return None
 

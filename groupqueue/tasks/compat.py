@@ -32,10 +32,14 @@ else:
         from django_tasks.backends.dummy import DummyBackend
         from django_tasks.backends.immediate import ImmediateBackend
         from django_tasks.base import Task, TaskError
-        from django_tasks.exceptions import InvalidTaskError as InvalidTask
         from django_tasks.exceptions import TaskResultDoesNotExist, TaskResultMismatch
         from django_tasks.signals import task_enqueued, task_finished, task_started
         from django_tasks.utils import normalize_json
+
+        try:
+            from django_tasks.exceptions import InvalidTask
+        except ImportError:  # django-tasks 0.12
+            from django_tasks.exceptions import InvalidTaskError as InvalidTask
     else:
         raise ImportError(
             "groupqueue.tasks requires Django's Tasks framework. Upgrade to Django 6.0 or run"

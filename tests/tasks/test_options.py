@@ -571,7 +571,8 @@ def test_signals_and_exceptions_of_django_tasks_backport_are_supported(define: D
         backport.default_task_backend.get_result("unknown")
     with pytest.raises(backport.exceptions.TaskResultMismatch):
         shop.note.get_result(result.id)
-    with pytest.raises(backport.exceptions.InvalidTaskError):
+    name = "InvalidTask" if hasattr(backport.exceptions, "InvalidTask") else "InvalidTaskError"
+    with pytest.raises(getattr(backport.exceptions, name)):
         job.using(priority=1000)
 
 
