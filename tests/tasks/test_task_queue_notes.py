@@ -97,9 +97,12 @@ def test_unknown_name_is_not_imported(monkeypatch: pytest.MonkeyPatch) -> None:
     assert module not in sys.modules
 
 
-@pytest.mark.parametrize(("text", "queue"), [(OFFER, "mail"), ("unknown", "default")])
-def test_search_opens_a_task_in_its_queue(admin_client: Client, text: str, queue: str) -> None:
-    page = get_page(admin_client, admin_url("find"), text=text)
+@pytest.mark.parametrize("queue", ["default", "mail"])
+@pytest.mark.parametrize("text", [OFFER, "unknown"])
+def test_search_opens_a_task_in_the_selected_queue(
+    admin_client: Client, text: str, queue: str
+) -> None:
+    page = get_page(admin_client, admin_url("find"), text=text, queue=queue)
 
     links = [tag["href"] or "" for _, tag in page.tags if "link-button" in (tag.get("class") or "")]
     [link] = [link for link in links if f"topic={text}" in link]

@@ -41,7 +41,6 @@ from groupqueue.core.messages import MAX_GROUP_BYTES
 from groupqueue.core.text_formatting import printable
 from groupqueue.core.validators import validate_utf8
 from groupqueue.exceptions import GroupQueueError
-from groupqueue.reports.declared_tasks import find_task_queue
 from groupqueue.reports.inactive_messages import RelatedMessages, find_related
 from groupqueue.reports.message_details import MessageDetails, find_by_id, strip_ellipsis
 from groupqueue.reports.other_queues import get_other_queues
@@ -87,8 +86,7 @@ def get_blocks(context: PageContext) -> list[Block]:
         gaps[name] = results.gaps
     blocks = _join(exact, others, text)
     runs = Cell(_("Search runs by name"), link=context.url("runs", name=text))
-    topic_context = context.for_queue(find_task_queue(text) or context.queue_name)
-    topic = Cell(_("Open as a task or topic"), link=topic_context.url("topic", topic=text))
+    topic = Cell(_("Open as a task or topic"), link=context.url("topic", topic=text))
     return [
         Controls(buttons=(), links=[runs, topic]),
         *_summarize(blocks, [gap for queue_gaps in gaps.values() for gap in queue_gaps]),
