@@ -78,7 +78,7 @@ def retry(context: ActionContext, ids: Collection[str]) -> ActionResult:
     name = context.queue.name
     rows = list_rows(name, ids=ids).rows
     if not rows:
-        return _not_found()
+        return _not_found(sent=0, rejected=0, waiting=0)
     from groupqueue.actions import outbox_tables  # noqa: PLC0415 - needs the outbox app
 
     for using in dict.fromkeys(row.database for row in rows):
@@ -119,7 +119,7 @@ def delete(context: ActionContext, ids: Collection[str], state: str | None = Non
             raise
         failure = str(error)  # The rows that were already deleted must still be logged.
     if not deleted:
-        return _not_found()
+        return _not_found(messages=0)
     text = _("Deleted from the outbox: %s.") % ", ".join(row.id for row in deleted)
     result = ActionResult("interrupted" if failure else "ok", text, {"messages": len(deleted)})
     skipped = set(ids).difference(row.id for row in deleted)
@@ -182,9 +182,9 @@ def _has_sqlite_transaction(using: str) -> bool:
     return session is not None and session.in_transaction
 
 
-def _not_found() -> ActionResult:
+def _not_found(**counts: int) -> ActionResult:
     return ActionResult(
-        "none", _("No matching messages in the outbox. They may already have been sent.")
+        "none", _("No matching messages in the outbox. They may already have been sent."), counts
     )
 
 

@@ -51,6 +51,15 @@ def test_rejected_rows_can_be_listed_retried_and_deleted(
     )
 
 
+@pytest.mark.usefixtures("configure")
+def test_counts_are_reported_if_no_row_matches() -> None:
+    retried = run_cli("outbox-retry", "unknown", "--json").document
+    deleted = run_cli("outbox-delete", "unknown", "--yes", "--json").document
+
+    assert [retried[name] for name in ("sent", "rejected", "waiting")] == [0, 0, 0]
+    assert (deleted["outcome"], deleted["messages"]) == ("none", 0)
+
+
 def test_deleted_row_is_never_sent_and_sent_row_cannot_be_deleted(configure: Configure) -> None:
     configure(MAX_GROUP_DEPTH=1, SHARDS=2)
     for number in range(3):

@@ -96,6 +96,7 @@ def test_drop_of_only_the_jobs_dead_letters_is_refused(
     result = run_cli("drop", *selection.split(), "--yes", "--json")
 
     assert (result.code, result.document["done"], count_dead(mailing)) == (1, False, 4)
+    assert result.document["letters"] == 0
     assert (mailing.queue.jobs(), mailing.queue.audit_log()) == before
     for text in (f"stop-job {job_id}", "--background", "back in the queue: 1."):
         assert text in result.error

@@ -10,6 +10,7 @@ from groupqueue.core.inspection.stored_messages import StoredMessage
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.management.base import Options
 from groupqueue.management.output import identifier
+from groupqueue.management.subcommands.refusals import add_fields
 from groupqueue.management.tables import MAX_LOOKUP_CALLS
 from groupqueue.queues import Queue
 from groupqueue.reports.effects import Effect
@@ -41,7 +42,7 @@ def perform(effect: Effect, options: Options, act: Callable[[], ActionResult]) -
     """Act, unless the effect is no longer the confirmed one. If there was no prompt, report it."""
     shown = options.get("confirmed_effect")
     if refusal := refuse_changed(effect, shown):
-        return refusal
+        return add_fields(refusal, options)
     result = act()
     if effect.kind == "removal" and not options["json"]:
         result = append_consequence(result, effect.describe(format_call))

@@ -27,6 +27,7 @@ from groupqueue.management import arguments
 from groupqueue.management.base import Options
 from groupqueue.management.output import escape_for_stream, show_progress
 from groupqueue.management.subcommands.consequences import look_up
+from groupqueue.management.subcommands.refusals import add_fields
 from groupqueue.queues import Queue
 
 _GROUP_SUBCOMMANDS = ("resume", "retry", "edit", "skip", "release")
@@ -49,7 +50,7 @@ def finish_earlier_jobs(queue: Queue, options: Options) -> ActionResult | None:
         overlap = read_overlap(queue, selection, jobs)
         deletes_the_rest = overlap.is_wider and options["yes"]
         if overlap.jobs and not deletes_the_rest:
-            return _refuse_drop(queue, overlap)
+            return add_fields(_refuse_drop(queue, overlap), options)
         others = [job for job in jobs if job not in overlap.jobs]
         awaited = [*overlap.jobs, *find_redrives_of_freed_steps(queue, selection, others)]
         jobs = [job for job in jobs if job in awaited]
@@ -60,10 +61,10 @@ def finish_earlier_jobs(queue: Queue, options: Options) -> ActionResult | None:
             text = (
                 f"Interrupted, so `{verb}` has changed nothing. A worker will finish job {job.id}."
             )
-            return ActionResult("interrupted", text)
+            return add_fields(ActionResult("interrupted", text), options)
         if ended.state == "failed":
             text = f"`{verb}` has changed nothing, because job {job.id} has failed: {ended.error}"
-            return ActionResult("changed", printable(text))
+            return add_fields(ActionResult("changed", printable(text)), options)
     return None
 
 
