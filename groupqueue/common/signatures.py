@@ -23,3 +23,8 @@ def get_signature(
 
 
 get_cached_signature = functools.lru_cache(maxsize=1024)(get_signature)
+
+
+def is_decorated(function: Callable[..., Any]) -> bool:
+    """Return whether a function is a wrapper, whose arguments may differ from its signature."""
+    return hasattr(function, "__wrapped__")

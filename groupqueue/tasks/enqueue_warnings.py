@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import inspect
 import logging
 import re
 import sys
 import traceback
 from collections.abc import Callable, Mapping, Sequence
+from types import FunctionType
 from typing import Any, NamedTuple
 
 from groupqueue import conf
@@ -19,18 +22,25 @@ from groupqueue.registry.step_warnings import has_formatted_none, log_none, log_
 from groupqueue.tasks.compat import Task
 from groupqueue.tasks.loading import load_task
 from groupqueue.tasks.name_rules import (
+    DECORATOR_REMEDY,
     RULE_OPTIONS,
     FixedName,
     Rule,
     apply_rule,
     get_template_values,
 )
-from groupqueue.tasks.name_templates import find_none_field, get_empty_name, get_shape
+from groupqueue.tasks.name_templates import (
+    find_none_field,
+    get_empty_name,
+    get_parameter_names,
+    get_shape,
+)
 from groupqueue.tasks.options import get_declared_options, get_options
 
 log = logging.getLogger("groupqueue")
 
 _FRAMEWORKS = ("groupqueue", "django", "django_tasks", "asgiref", "contextlib")
+_POSITIONAL_KINDS = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 _FIELD = re.compile(r"\{([^\W\d]\w*)(?:[.\[!:][^{}]*)?\}")
 
 
@@ -49,6 +59,25 @@ def warn_about_signature(
     if task.takes_context:
         positional_count += 1
     _check_signature(task.func, positional_count, tuple(kwargs))
+
+
+def warn_about_wrappers(
+    task: Task[..., Any], options: Mapping[str, Any], args: Sequence[Any]
+) -> None:
+    """Warn if a decorator may make a template read the wrong positional argument."""
+    for option in RULE_OPTIONS:
+        rule = options.get(option)
+        if isinstance(rule, str) and _reads_shifted_argument(
+            rule, task.func, len(args), takes_context=task.takes_context
+        ):
+            log_once(
+                "Task %s has a decorator whose wrapper takes other positional parameters than the"
+                " function, so the template for its group or key may read the wrong argument."
+                f" {DECORATOR_REMEDY}. A wrapper that only converts an argument just needs the same"
+                " parameter name as the function",
+                task.module_path,
+                extra={"action": "task_arguments_shifted"},
+            )
 
 
 def warn_if_in_commit_hook(task: Task[..., Any]) -> None:
@@ -139,6 +168,43 @@ def _is_template(task: Task[..., Any], option: str, rule: FixedName) -> bool:
         and isinstance(declared, str)
         and get_shape(declared) == _FIELD.sub("{}", rule.name)
     )
+
+
+@functools.lru_cache(maxsize=1024)
+def _reads_shifted_argument(
+    template: str, function: Callable[..., Any], count: int, *, takes_context: bool
+) -> bool:
+    """Return whether a template may misread a call that has `count` positional arguments."""
+    names = get_parameter_names(template)
+    wrappers: list[Any] = []
+    with contextlib.suppress(TypeError, ValueError):  # A wrapped builtin may have no signature.
+        inspect.unwrap(function, stop=wrappers.append)
+        for wrapper in filter(inspect.isfunction, wrappers):
+            if names & _find_shifted_names(wrapper, count, takes_context=takes_context):
+                return True
+    return False
+
+
+def _find_shifted_names(wrapper: FunctionType, count: int, *, takes_context: bool) -> set[str]:
+    """Return the names of a call's positional arguments that one wrapper may have moved."""
+    start = 1 if takes_context else 0  # A wrapper can give the context any name.
+    code = wrapper.__code__  # Its signature is that of the function that it wraps.
+    outer = list(code.co_varnames[start : code.co_argcount])
+    parameters = get_signature(wrapper).parameters.values()
+    inner = [item.name for item in parameters if item.kind in _POSITIONAL_KINDS][start:]
+    rest = [item.name for item in parameters if item.kind is item.VAR_POSITIONAL]
+
+    # A name that both functions have shows where its argument goes.
+    shared = set(outer) & set(inner)
+    shifted = {name for name in shared if outer.index(name) != inner.index(name)}
+    if code.co_flags & inspect.CO_VARARGS:
+        may_shift_others = outer != inner[: len(outer)]
+    else:
+        may_shift_others = len(outer) != len(inner)
+    if may_shift_others:
+        shifted |= {*inner, *rest} - shared
+    passed_by_position = {*outer[:count], *(inner + rest)[:count]}
+    return shifted & passed_by_position
 
 
 def _find_call_site(stack: Sequence[_Frame]) -> str:

@@ -20,6 +20,7 @@ from django.dispatch import receiver
 from django.utils import timezone
 
 from groupqueue import conf
+from groupqueue.common.signatures import is_decorated
 from groupqueue.core.delivery import current_delivery
 from groupqueue.core.exception_chains import get_exc_info, unmask
 from groupqueue.core.identifiers import new_id
@@ -31,7 +32,11 @@ from groupqueue.tasks import compat, production_values
 from groupqueue.tasks.arguments import encode_arguments
 from groupqueue.tasks.backport_interop import log_as_expected
 from groupqueue.tasks.compat import Task, TaskContext, TaskResult, TaskResultStatus
-from groupqueue.tasks.enqueue_warnings import warn_about_literals, warn_about_signature
+from groupqueue.tasks.enqueue_warnings import (
+    warn_about_literals,
+    warn_about_signature,
+    warn_about_wrappers,
+)
 from groupqueue.tasks.lazy_values import LAZY_TYPES, check_has_run
 from groupqueue.tasks.options import get_once_database, get_options, parse_handler_options
 from groupqueue.tasks.routing import resolve_group, resolve_queue
@@ -246,6 +251,8 @@ def resolve_call(
         args, kwargs = arguments.restore()
     options = get_options(task, task.backend)
     task = resolve_queue(task, options)
+    if is_decorated(task.func):
+        warn_about_wrappers(task, options, args)
     task, _group = resolve_group(task, args, kwargs, options)
     warn_about_signature(task, args, kwargs)
     warn_about_literals(task, options)

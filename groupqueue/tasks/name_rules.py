@@ -8,12 +8,16 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from groupqueue.common.signatures import get_cached_signature
+from groupqueue.common.signatures import get_cached_signature, is_decorated
 from groupqueue.tasks.compat import InvalidTask, Task
 from groupqueue.tasks.name_templates import ExtraArguments, fill_template, get_parameter_name
 
 RULE_OPTIONS = ("group", "dedup_key", "concurrency_key")
 """The options whose value is a `Rule`."""
+DECORATOR_REMEDY = (
+    "A decorator below @task must not add or remove positional arguments. If yours does, decorate a"
+    " separate function, and call it from a plain task"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +95,8 @@ def get_template_values(
     try:
         bound = get_cached_signature(task.func).bind(*args, **kwargs)
     except TypeError as error:
-        raise TypeError(f"the task {task.module_path} takes different arguments: {error}") from None
+        text = f"the task {task.module_path} takes different arguments: {error}"
+        raise TypeError(_add_remedy(text, task)) from None
     bound.apply_defaults()
     # `bound.arguments` nests the extra keywords under "kwargs". `bound.kwargs` has them by name.
     values = bound.kwargs | bound.arguments
@@ -124,7 +129,12 @@ def _validate_template(option: str, template: str, task: Task[..., Any] | None) 
         name = get_parameter_name(field)
         is_accepted = has_var_kwargs or name in parameters
         if not name.isidentifier() or not is_accepted:  # "{}" and "{0}" name no parameter.
-            raise InvalidTask(
+            text = (
                 f"{option} {template!r} uses {name!r}, which is not a parameter of"
                 f" {task.module_path}"
             )
+            raise InvalidTask(_add_remedy(text, task))
+
+
+def _add_remedy(text: str, task: Task[..., Any]) -> str:
+    return f"{text}. {DECORATOR_REMEDY}" if is_decorated(task.func) else text

@@ -5,7 +5,7 @@ from __future__ import annotations
 from inspect import Parameter
 from typing import Any
 
-from groupqueue.common.signatures import get_cached_signature
+from groupqueue.common.signatures import get_cached_signature, is_decorated
 from groupqueue.exceptions import InvalidArgument, UnknownTask
 from groupqueue.tasks.compat import Task
 from groupqueue.tasks.loading import load_task
@@ -87,7 +87,7 @@ def _redact_all(payload: dict[str, Any]) -> dict[str, Any]:
 
 
 def _redact_positional(task: Task[..., Any], args: list[Any], names: tuple[str, ...]) -> list[Any]:
-    if hasattr(task.func, "__wrapped__"):  # A decorator could change the positions.
+    if is_decorated(task.func):  # A decorator could change the positions.
         return [REDACTED] * len(args)
     parameters = list(get_cached_signature(task.func).parameters.values())
     position = 1 if task.takes_context else 0

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, fields
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack, overload
 
 from groupqueue.common.durations import Duration, to_seconds
-from groupqueue.common.signatures import get_cached_signature
+from groupqueue.common.signatures import get_cached_signature, is_decorated
 from groupqueue.conf import get_config
 from groupqueue.core.display_names import TASK_TOPICS, get_name
 from groupqueue.core.message_options import encode_due_time
@@ -363,8 +363,7 @@ def _bind(
     try:
         bound = get_cached_signature(task.func).bind(*[None] * task.takes_context, *args, **kwargs)
     except TypeError as error:
-        is_decorated = hasattr(task.func, "__wrapped__")  # A decorator may change the arguments.
-        if must_fit and not is_decorated:
+        if must_fit and not is_decorated(task.func):  # A decorator may change the arguments.
             raise TypeError(
                 f"the arguments don't fit the task {task.module_path}: {error}"
             ) from None

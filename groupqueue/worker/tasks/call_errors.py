@@ -11,7 +11,7 @@ import traceback
 from typing import Any
 
 from groupqueue.core.delivery import current_delivery
-from groupqueue.core.exception_chains import get_message
+from groupqueue.core.exception_chains import get_message, get_traceback, walk
 from groupqueue.exceptions import TaskCancelled
 from groupqueue.tasks.compat import Task
 from groupqueue.tasks.signatures import check_signature, describe_mismatch
@@ -42,4 +42,13 @@ def _check_type_error(
     # The signature alone doesn't show whether a decorator supplies a missing argument.
     if get_message(error).startswith(f"{task.func.__qualname__}() "):
         raise describe_mismatch(task, error) from None
-    check_signature(task, args, kwargs)
+    # A signature that doesn't fit is no proof by itself, because a decorator may shift the
+    # arguments, and fail after the function has returned.
+    if any(map(_is_from_inspect, walk(error))):
+        check_signature(task, args, kwargs)
+
+
+def _is_from_inspect(error: BaseException) -> bool:
+    """Return whether `inspect` raised an error, as it does when a decorator binds the arguments."""
+    frames = [frame for frame, _ in traceback.walk_tb(get_traceback(error))]
+    return bool(frames) and frames[-1].f_globals is vars(inspect)
