@@ -37,6 +37,9 @@ START_US = 4_000_000_000_000_000
 # Locks also expire in real time, so this must be longer than a run on a slow machine.
 VISIBILITY_SECONDS = 600.0
 MAX_DRAIN_STEPS = 5_000
+# Messages that may be superseded don't slow down publishing, so hundreds can pile up. If some of
+# them kill the decoder, most of the others are only handled after crashes, and one at a time.
+MAX_DRAIN_STEPS_PER_MESSAGE = 50
 
 
 class Broken(Exception):
@@ -104,7 +107,8 @@ class Simulation:
             for _ in range(steps):
                 self._step()
             self.has_faults = False
-            for _ in range(MAX_DRAIN_STEPS):
+            limit = max(MAX_DRAIN_STEPS, MAX_DRAIN_STEPS_PER_MESSAGE * self.oracle.published)
+            for _ in range(limit):
                 if not any(len(process.table) for process in self.processes):
                     if not any(self.client.exists(f"{p}:ready:0") for p in self.prefixes):
                         self.oracle.check_drained()
@@ -112,7 +116,7 @@ class Simulation:
                     if not self._is_any_group_due():
                         self.pass_time(400)
                 self._step()
-            raise AssertionError("the queue did not drain")
+            raise AssertionError(f"the queue did not drain in {limit} steps")
         finally:
             for process in self.processes:
                 process.table.scoreboard.close()

@@ -76,6 +76,10 @@ class Oracle:
         self._ending = Ending({})
 
     @property
+    def published(self) -> int:
+        return len(self._messages)
+
+    @property
     def unfinished(self) -> int:
         return sum(not self._is_finished(message) for message in self._messages.values())
 
