@@ -45,7 +45,7 @@ from tests.durable.database_copies import (
     load,
 )
 from tests.management.conftest import run_cli
-from tests.markdown import DOCS
+from tests.markdown import DOCS, section
 from tests.outbox.row_helpers import unsent
 
 
@@ -270,11 +270,14 @@ def test_moving_to_a_new_redis_as_documented(configure, other_redis) -> None:
     steps = {
         "Stop all workers": lambda: None,
         "Run `group_queues relay`": lambda: run_cli("relay"),
+        "Run `group_queues groups": lambda: None,
         "Change `CONNECTION`": change_connection,
+        "Run `group_queues pause GROUP`": lambda: None,  # No group is halted.
         "Start the workers": claim_before_the_first_poll,
     }
-    section = (DOCS / "operations/moving-data.md").read_text().split("\n## ")[1]
-    for line in re.findall(r"^\d\. (.*)", section, re.MULTILINE):
+    moving = section(DOCS / "operations/moving-data.md", "Moving to a new Redis")
+    _, fallback = moving.split("### Without replication")
+    for line in re.findall(r"^\d\. (.*)", fallback, re.MULTILINE):
         [step] = [step for text, step in steps.items() if line.startswith(text)]
         step()
 
