@@ -1,9 +1,9 @@
 """The test matrix of Python, Django, server and driver versions.
 
 `make matrix` runs the `suite`, `servers` and `drivers` sessions. `make matrix-corners` runs the
-`corners` session, as CI does. `make prereleases` and `make clients` run the sessions of those
-names. Arguments after `--` replace the test selection; pass "smoke" for the selection that
-`corners` uses on the oldest versions.
+`corners` session, as CI does. `make prereleases` runs `prereleases` and `backport`, and
+`make clients` runs `clients`. Arguments after `--` replace the test selection; pass "smoke" for the
+selection that `corners` uses on the oldest versions.
 
 GROUPQUEUE_TEST_SERVERS selects the Redis servers (see support/servers.py). Tests start their own
 database servers (see tests/worker/databases.py).
@@ -38,6 +38,7 @@ NEWEST_REDIS = HERE / ".venv.redis"
 NOT_FOR_SMOKE = {"pyuwsgi"}
 # A bound that is a prerelease allows prereleases of that package only.
 PRERELEASES = ("django>=5.2a1", "redis>=5.0a1")
+BACKPORT_PRERELEASES = "django-tasks>=0.12a1"
 # The packages whose errors tests/clients provokes. They are unpinned, to notice a change in any.
 CLIENTS = (
     "aiohttp",
@@ -254,6 +255,13 @@ def prereleases(session: nox.Session) -> None:
     """Test the private APIs in use with the newest Django and redis-py, including prereleases."""
     tests = ("-m", "long or not long", *find_private_api_tests())
     run(session, *tests, django=None, pins=PRERELEASES)
+
+
+@nox.session(python=OLDEST[0])
+def backport(session: nox.Session) -> None:
+    """Test tasks on Django 5.2 with the newest django-tasks, including prereleases."""
+    tests = [path for path in SMOKE if path.startswith("tests/tasks/")]
+    run(session, *tests, django=OLDEST[1], pins=[BACKPORT_PRERELEASES])
 
 
 @nox.session(python=OLDEST[0])

@@ -1,7 +1,7 @@
 # The checks that are too long for every change: the extended tests, the random runs with real
 # processes, coverage, every server and transport, Python for Windows under wine, the simulator's
-# long searches and mutants, prereleases of Django and redis-py, and the newest versions of common
-# clients.
+# long searches and mutants, prereleases of Django, django-tasks and redis-py, and the newest
+# versions of common clients.
 name: Weekly
 
 on:
