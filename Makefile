@@ -115,7 +115,7 @@ test-all: $(DEV) ## Run all tests on every server and transport
 	$(PYTEST) -m 'not long' --cov --cov-report=term
 	GROUPQUEUE_TEST_ALL=1 $(PYTEST) --ignore=tests/model --ignore=tests/fuzz --ignore=tests/web_servers
 	GROUPQUEUE_TEST_ALL=1 FUZZ_TIMES=$(TIMES) MODEL_EXAMPLES=$(EXAMPLES) \
-		$(PYTEST) --dist=worksteal tests/model tests/fuzz
+		$(PYTEST) --dist=worksteal tests/model tests/fuzz tests/worker/test_lease_table.py
 	GROUPQUEUE_TEST_ALL=1 $(MAKE) test-browser
 	$(MAKE) web-servers test-windows matrix-corners soak
 
@@ -146,8 +146,8 @@ matrix: $(NOX)/.made ## Test every supported Python, Django, server and driver
 matrix-corners: $(NOX)/.made ## Run smoke tests on the oldest and newest supported versions
 	$(NOX)/bin/nox --session corners
 
-prereleases: $(NOX)/.made ## Test the private APIs in use with prereleases of Django and redis-py
-	$(NOX)/bin/nox --session prereleases
+prereleases: $(NOX)/.made ## Test private APIs and tasks with prereleases of Django, redis-py and django-tasks
+	$(NOX)/bin/nox --session prereleases backport
 
 clients: $(NOX)/.made ## Test that outages are recognized behind the newest HTTP clients and SDKs
 	$(NOX)/bin/nox --session clients
@@ -160,9 +160,9 @@ constraints: $(NOX)/.made ## Pin new dependencies in constraints.txt (UPGRADE=1 
 
 ##@ Verify the guarantees
 
-model: $(TEST) ## Run the model-based tests (EXAMPLES=5000)
+model: $(TEST) ## Run the model-based tests and the worker's simulation with new seeds (EXAMPLES=5000)
 	MODEL_EXAMPLES=$(EXAMPLES) $(RUN) -m pytest tests/model tests/worker/test_lease_table.py \
-		-m 'not long' -p no:randomly --no-header -q
+		-p no:randomly --no-header -q
 
 fuzz: $(TEST) ## Run the fuzz tests with more input (TIMES=100)
 	FUZZ_TIMES=$(TIMES) $(RUN) -m pytest tests/fuzz --no-header -q

@@ -75,6 +75,16 @@ def test_path_selects_tests_of_every_tier(clone: Path) -> None:
     assert "not slow" not in output
 
 
+@pytest.mark.parametrize("target", ["model", "test-all"])
+def test_worker_simulation_gets_new_seeds(clone: Path, target: str) -> None:
+    commands = make(clone, "--dry-run", target).replace("\\\n", "").splitlines()
+
+    [command] = [command for command in commands if "MODEL_EXAMPLES=" in command]
+    arguments = command.partition("-m pytest")[2].split()
+    assert "tests/worker/test_lease_table.py" in arguments
+    assert {"-k", "-m"}.isdisjoint(arguments)
+
+
 def test_chosen_python_replaces_the_environment_of_another(clone: Path) -> None:
     assert "3.11 ran" in make(clone, "demo", "test")
 

@@ -1,7 +1,7 @@
 """Check the lease table and the planner with random sequences of steps and faults.
 
-`make test` runs the same few seeds each time. With `MODEL_EXAMPLES`, as in `make model`, that many
-new seeds are run. `MODEL_SEED` sets the first of them, in order to repeat a failure.
+`make test-both` runs the same few seeds each time. `make model` and `make test-all` run
+`MODEL_EXAMPLES` new ones. `MODEL_SEED` sets the first of them, in order to repeat a failure.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from tests.worker.simulation import CLOCK_KEY, HANDLER_OPTIONS, Broken, Clock, S
 REQUESTED_EXAMPLES = os.environ.get("MODEL_EXAMPLES")
 QUICK_EXAMPLES, MAX_COVERAGE_EXAMPLES, STEPS_PER_EXAMPLE = 5, 55, 200
 FIRST_SEED = int(os.environ.get("MODEL_SEED", random.randrange(10**9) if REQUESTED_EXAMPLES else 0))
-SEEDS = range(FIRST_SEED, FIRST_SEED + int(REQUESTED_EXAMPLES or QUICK_EXAMPLES))
+EXAMPLES = int(REQUESTED_EXAMPLES or QUICK_EXAMPLES)
 
 READ_TIME = 'redis.call("TIME")'
 # Like real time, the clock advances between any two scripts.
@@ -120,17 +120,20 @@ def simulate(
             simulation.run(STEPS_PER_EXAMPLE)
         except Exception as error:
             error.add_note("\n".join(["The last steps:", *simulation.trace[-40:]]))
-            error.add_note(f"Repeat with MODEL_EXAMPLES=1 MODEL_SEED={seed}")
+            error.add_note(
+                f"Repeat with: MODEL_EXAMPLES=1 MODEL_SEED={seed} "
+                "make test TESTS=tests/worker/test_lease_table.py::test_invariants_hold"
+            )
             raise
 
     return run
 
 
+# The seeds can't be the parameters, because xdist workers may choose different first seeds.
 @pytest.mark.long
-@pytest.mark.timeout(0)
-def test_invariants_hold(simulate: Callable[[int], None]):
-    for seed in SEEDS:
-        simulate(seed)
+@pytest.mark.parametrize("offset", range(EXAMPLES))
+def test_invariants_hold(simulate: Callable[[int], None], offset: int):
+    simulate(FIRST_SEED + offset)
 
 
 @pytest.mark.long
