@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable
+from itertools import product
 from typing import Any
 
 import pytest
@@ -63,6 +64,24 @@ def explains(function: Function) -> Function:
         except TypeError as error:
             raise TypeError("The call has failed") from error
 
+    return wrapper
+
+
+def rewords(function: Function) -> Function:
+    @functools.wraps(function)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        try:
+            return function(*args, **kwargs)
+        except TypeError:
+            raise TypeError("The call has failed") from None
+
+    return wrapper
+
+
+def renames(function: Function) -> Function:
+    """Like a factory of tasks, name the wrapper differently from its function."""
+    wrapper = transaction.atomic(function)
+    function.__qualname__ = "template"
     return wrapper
 
 
@@ -259,11 +278,14 @@ def test_type_error_after_the_body_uses_the_tasks_own_attempts(
 
 
 @pytest.mark.parametrize(
-    "decorator",
-    [binds, lambda job: explains(binds(job)), transaction.atomic, wrap("a, b", "a, b")],
-    ids=["binds", "wraps the error", "forwards", "same names"],
+    ("decorator", "args"),
+    [
+        *product([binds, transaction.atomic, wrap("a, b", "a, b")], [(1,), (1, 2, 3)]),
+        (lambda job: explains(binds(job)), (1,)),
+        (lambda job: rewords(binds(job)), (1,)),
+        *product([explains, rewords, renames], [(1, 2, 3)]),
+    ],
 )
-@pytest.mark.parametrize("args", [(1,), (1, 2, 3)], ids=["missing", "extra"])
 def test_call_from_another_release_is_still_an_unknown_task(
     define: Define, decorator: Function, args: tuple[int, ...]
 ) -> None:

@@ -40,12 +40,18 @@ def _check_type_error(
         return  # The function has run, so its own retry limits apply.
     # Look for Python's own message first, such as "send() missing 1 required positional argument".
     # The signature alone doesn't show whether a decorator supplies a missing argument.
-    if get_message(error).startswith(f"{task.func.__qualname__}() "):
+    if _is_call_error(error, task.func):
         raise describe_mismatch(task, error) from None
     # A signature that doesn't fit is no proof by itself, because a decorator may shift the
-    # arguments, and fail after the function has returned.
-    if any(map(_is_from_inspect, walk(error))):
+    # arguments, and fail after the function has returned. It may also reword the original error.
+    chain = walk(error, with_context=True)
+    if any(_is_from_inspect(item) or _is_call_error(item, function) for item in chain):
         check_signature(task, args, kwargs)
+
+
+def _is_call_error(error: BaseException, function: object) -> bool:
+    name = getattr(function, "__qualname__", None)
+    return get_message(error).startswith(f"{name}() ")
 
 
 def _is_from_inspect(error: BaseException) -> bool:
