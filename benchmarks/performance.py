@@ -2,7 +2,8 @@
 
 Each table is replaced as soon as its benchmark has finished. If a benchmark fails, the others
 still run. The exit code is 1 if one failed. Goals aren't enforced here. The README's table is then
-copied from the page.
+copied from the page. If only some parts run, with another version or machine than the page names,
+their tables say so.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from benchmarks.peers.environments import ROOT
 from benchmarks.server import running_server
 from benchmarks.workloads.catalogue import WORKLOADS
 from benchmarks.workloads.contenders import TASK
+from groupqueue import __version__
 from support.databases import find_program
 
 PAGE = ROOT / "docs" / "reference" / "performance.md"
@@ -80,11 +82,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = parser.parse_args(arguments)
     if unknown := set(options.parts) - set(PARTS):
         parser.error(f"unknown parts {sorted(unknown)}; choose from {', '.join(PARTS)}")
-    replace_tables(options.page, {"machine": describe_machine()})
+    note = describe_machine()
+    if not options.parts:
+        replace_tables(options.page, {"machine": note})
+    if f"<!-- measured: machine -->\n\n{note}" in options.page.read_text():
+        note = ""
     outcomes = {}
     for name in options.parts or PARTS:
         started = time.monotonic()
-        outcome = run_part(name, [f"--scale={options.scale}"], options.page)
+        outcome = run_part(name, [f"--scale={options.scale}"], options.page, note)
         outcomes[name] = outcome, time.monotonic() - started
     if options.page == PAGE:
         replace_tables(README, {"summary": summarize(PAGE.read_text())})
@@ -93,8 +99,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return int(any(outcome != "ok" for outcome, _ in outcomes.values()))
 
 
-def run_part(name: str, arguments: Sequence[str], page: Path) -> str:
-    """Run a benchmark, copy its tables to the page and return the outcome."""
+def run_part(name: str, arguments: Sequence[str], page: Path, note: str = "") -> str:
+    """Run a benchmark, copy its tables to the page below `note`, and return the outcome."""
     module, *own_arguments = PARTS[name]
     output = report.FOLDER / f"{name}.json"
     output.unlink(missing_ok=True)
@@ -107,7 +113,8 @@ def run_part(name: str, arguments: Sequence[str], page: Path) -> str:
     if not output.exists():
         return f"failed, so its tables are unchanged; repeat it with make performance ONLY={name}"
     result = json.loads(output.read_text())
-    if missing := replace_tables(page, result["tables"]):
+    tables = {key: f"{note}\n\n{table}".lstrip() for key, table in result["tables"].items()}
+    if missing := replace_tables(page, tables):
         return f"the page has no markers for {', '.join(missing)}; see {output}"
     # The exit code is ignored, because a missed goal also sets it.
     if failures := result.get("failures"):
@@ -147,7 +154,7 @@ def read_medians(text: str, table: str, column: str) -> dict[str, str]:
 
 
 def describe_machine() -> str:
-    """Return a paragraph about the hardware and the software."""
+    """Return a paragraph about the version, the hardware and the other software."""
     with running_server() as server:
         redis = server.describe()
     machine, processor, postgresql = report.describe_machine(), platform.processor(), ""
@@ -157,7 +164,8 @@ def describe_machine() -> str:
         version = subprocess.check_output([initdb, "--version"], text=True).split()[2]
         postgresql = f"PostgreSQL {version}, "
     text = (
-        f"The publishers, workers and servers shared {machine['cores']} cores"
+        f"Measured with groupqueue {__version__}."
+        f" The publishers, workers and servers shared {machine['cores']} cores"
         f" ({', '.join(filter(None, (processor, machine['system'])))}). They used Python"
         f" {machine['python']}, redis-py {machine['redis_py']}"
         f" {'with' if machine['hiredis'] else 'without'} hiredis, {postgresql}and"

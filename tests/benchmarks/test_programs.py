@@ -18,6 +18,7 @@ from benchmarks.peers.catalogue import OURS
 from benchmarks.workloads import comparison, everyday
 from benchmarks.workloads.contenders import DURABLE, NO_MESSAGE, TASK
 from benchmarks.workloads.handler_log import Entry, count_overlaps
+from groupqueue import __version__
 from support.databases import find_program
 from tests.platforms import requires_linux
 from tests.promises.old_releases import old_code  # noqa: F401 - a fixture
@@ -171,7 +172,10 @@ def test_performance_page_is_updated_although_a_part_fails(
 
     assert performance.main(["workloads", "pages", "--scale=0.001", f"--page={page}"]) == 1
 
-    assert page.read_text().count("outdated") == 1
+    assert page.read_text().count("outdated") == 2  # The paragraph describes the other tables.
+    assert (
+        f"<!-- measured: pages -->\n\nMeasured with groupqueue {__version__}." in page.read_text()
+    )
     assert "<!-- measured: workloads -->\n\noutdated" in page.read_text()
     assert "workloads: failed" in capsys.readouterr().out
 
