@@ -5,7 +5,7 @@ from __future__ import annotations
 import traceback
 from collections.abc import Iterator, Sequence
 from dataclasses import FrozenInstanceError
-from types import TracebackType
+from types import FrameType, TracebackType
 from typing import Any
 
 
@@ -52,11 +52,16 @@ def get_traceback(error: BaseException) -> TracebackType | None:
     return traceback
 
 
+def get_frames(error: BaseException) -> list[FrameType]:
+    """Return the frames of an exception's traceback, outermost first."""
+    return [frame for frame, _line in traceback.walk_tb(get_traceback(error))]
+
+
 def get_source_files(error: BaseException) -> set[str]:
     """Return the files in the tracebacks of an exception's chain, and those with syntax errors."""
     files = set()
     for related in walk(error, with_context=True):
-        files |= {item.f_code.co_filename for item, _ in traceback.walk_tb(get_traceback(related))}
+        files |= {frame.f_code.co_filename for frame in get_frames(related)}
         if issubclass(type(related), SyntaxError):
             files.add(str(_read(related, "filename", SyntaxError)))
     return files

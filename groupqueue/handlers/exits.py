@@ -15,7 +15,7 @@ import sys
 import threading
 from collections import deque
 from itertools import pairwise
-from traceback import walk_stack, walk_tb
+from traceback import walk_stack
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
@@ -23,7 +23,7 @@ from django.db import IntegrityError
 from django.db.transaction import Atomic
 
 from groupqueue.common import fork_safety, os_signals
-from groupqueue.core.exception_chains import get_traceback, walk
+from groupqueue.core.exception_chains import get_frames, walk
 from groupqueue.exceptions import HandlerTimeout, TaskCancelled
 
 _ROLLED_BACK = "_groupqueue_rolled_back"
@@ -94,7 +94,7 @@ class CallerSignals:
                 continue
             if is_exit and issubclass(type(related), KeyboardInterrupt):
                 return True
-            for caller, frame in pairwise(_get_frames(related)):
+            for caller, frame in pairwise(get_frames(related)):
                 is_installed = frame.f_code in handlers
                 # A handler receives the interrupted frame, unlike an ordinary call of its code.
                 if _has_argument(frame, caller) and (is_installed or is_exit):
@@ -150,17 +150,13 @@ def _is_click_exit(error: Any) -> bool:
 
 
 def _mark_if_click_rolled_back(error: SystemExit) -> None:
-    frames = set(_get_frames(error))
+    frames = set(get_frames(error))
     for rollback in list(_click_rollbacks):  # Other threads change the original.
         # If the rollback was in another thread, only its traceback leads back to this one.
-        if not frames.isdisjoint([*rollback.stack, *_get_frames(rollback.error)]):
+        if not frames.isdisjoint([*rollback.stack, *get_frames(rollback.error)]):
             vars(error)[_ROLLED_BACK] = True
             with contextlib.suppress(ValueError, IndexError):  # It is only removed to free memory.
                 _click_rollbacks.remove(rollback)
-
-
-def _get_frames(error: BaseException) -> list[FrameType]:
-    return [frame for frame, _line in walk_tb(get_traceback(error))]
 
 
 def _is_interruption(error: BaseException) -> bool:
@@ -168,7 +164,7 @@ def _is_interruption(error: BaseException) -> bool:
         return True
     if isinstance(error, HandlerTimeout | TaskCancelled) or _ROLLED_BACK in vars(error):
         return True
-    frames = _get_frames(error)
+    frames = get_frames(error)
     return any(_may_handle_signal(frame, caller) for caller, frame in pairwise(frames))
 
 

@@ -277,6 +277,26 @@ def test_type_error_after_the_body_uses_the_tasks_own_attempts(
     assert "TypeError: can only concatenate str" in letter.error
 
 
+@pytest.mark.parametrize("decorator", [explains, rewords])
+def test_reworded_error_from_inspect_in_the_body_is_the_tasks_own(
+    define: Define, decorator: Function
+) -> None:
+    source = """
+        @task(max_attempts=1)
+        @takes_tenant
+        @decorator
+        def job(number):
+            calls.append(number)
+            helper()
+        """
+    jobs = define(source, takes_tenant=takes_tenant, decorator=decorator, helper=binds(lambda a: a))
+    jobs.job.enqueue("acme", 17)
+
+    run_until_empty(raise_errors=False, advance_parked=True)
+
+    assert jobs.calls == [17]
+
+
 @pytest.mark.parametrize(
     ("decorator", "args"),
     [

@@ -7,11 +7,10 @@ have enqueued them, so the message is retried like that of a task that this work
 from __future__ import annotations
 
 import inspect
-import traceback
 from typing import Any
 
 from groupqueue.core.delivery import current_delivery
-from groupqueue.core.exception_chains import get_message, get_traceback, walk
+from groupqueue.core.exception_chains import get_frames, get_message, walk
 from groupqueue.exceptions import TaskCancelled
 from groupqueue.tasks.compat import Task
 from groupqueue.tasks.signatures import check_signature, describe_mismatch
@@ -36,15 +35,15 @@ def _check_type_error(
     """Raise UnknownTask if a TypeError was caused by arguments that don't fit the function."""
     function = inspect.unwrap(task.func)
     code = getattr(function, "__code__", None)
-    if any(frame.f_code is code for frame, _ in traceback.walk_tb(error.__traceback__)):
+    chain = list(walk(error, with_context=True))  # A decorator may reword the original error.
+    if any(frame.f_code is code for item in chain for frame in get_frames(item)):
         return  # The function has run, so its own retry limits apply.
     # Look for Python's own message first, such as "send() missing 1 required positional argument".
     # The signature alone doesn't show whether a decorator supplies a missing argument.
     if _is_call_error(error, task.func):
         raise describe_mismatch(task, error) from None
     # A signature that doesn't fit is no proof by itself, because a decorator may shift the
-    # arguments, and fail after the function has returned. It may also reword the original error.
-    chain = walk(error, with_context=True)
+    # arguments, and fail after the function has returned.
     if any(_is_from_inspect(item) or _is_call_error(item, function) for item in chain):
         check_signature(task, args, kwargs)
 
@@ -56,5 +55,5 @@ def _is_call_error(error: BaseException, function: object) -> bool:
 
 def _is_from_inspect(error: BaseException) -> bool:
     """Return whether `inspect` raised an error, as it does when a decorator binds the arguments."""
-    frames = [frame for frame, _ in traceback.walk_tb(get_traceback(error))]
+    frames = get_frames(error)
     return bool(frames) and frames[-1].f_globals is vars(inspect)
