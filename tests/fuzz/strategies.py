@@ -1,6 +1,6 @@
 """Shared Hypothesis settings and strategies.
 
-`make test` runs a few deterministic examples. Setting `FUZZ_TIMES`, as `make fuzz` does, runs many
+`make test-both` runs a few deterministic examples. Setting `FUZZ_TIMES`, as `make fuzz` does, runs many
 random ones.
 """
 
