@@ -1,7 +1,7 @@
 """Shared Hypothesis settings and strategies.
 
-`make test-both` runs a few deterministic examples. Setting `FUZZ_TIMES`, as `make fuzz` does, runs many
-random ones.
+`make test-both` runs a few deterministic examples. Setting `FUZZ_TIMES`, as `make fuzz` does, runs
+many random ones.
 """
 
 from __future__ import annotations
