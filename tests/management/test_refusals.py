@@ -8,13 +8,12 @@ from unittest import mock
 import pytest
 
 from groupqueue.actions.base import ActionResult
-from groupqueue.core.identifiers import new_id
 from groupqueue.management.subcommands import consequences, unfinished_jobs
 from tests.management.conftest import run_cli
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("default_client")]
 
-ID = new_id()
+ID = "01a2d8f5a65474ab9f4a748ee2871d6b"
 AFTER_A_PROMPT = [
     f"cancel {ID} --yes",
     "edit order-1 {} --yes",
