@@ -13,16 +13,15 @@ import errno
 import re
 from collections.abc import Callable
 from itertools import dropwhile
-from traceback import walk_tb
 from types import FrameType
 
 from groupqueue.core.database_errors import SCHEMA_ERRORS, ErrorKind, classify
 from groupqueue.core.exception_chains import (
     get_cause,
     get_context,
+    get_frames,
     get_members,
     get_message,
-    get_traceback,
 )
 from groupqueue.exceptions import HandlerTimeout
 
@@ -178,7 +177,7 @@ def _is_unreachable(error: OSError) -> bool:
 
 def _get_wrapped(error: BaseException, is_project_file: FileTest) -> BaseException | None:
     """Return the error that a library replaced with `error`, without using `raise … from`."""
-    frames = _list_frames(error)
+    frames = get_frames(error)
     if not frames or is_project_file(frames[-1].f_code.co_filename):
         return None
     # A built-in exception, such as KeyError, is a bug in the library's own `except` block.
@@ -204,7 +203,7 @@ def _is_handled_by_library(
     """Return whether only libraries handled `context`, on the way to an error with `frames`."""
     # The outermost frame that both errors have passed is the one that caught the context. It isn't
     # always the first of its traceback, because asgiref raises it again in another thread.
-    passed = set(_list_frames(context))
+    passed = set(get_frames(context))
     handling = list(dropwhile(lambda frame: frame not in passed, frames))
     has_project = any(is_project_file(frame.f_code.co_filename) for frame in handling)
     return bool(handling) and not has_project
@@ -226,10 +225,6 @@ def _has_response(error: BaseException) -> bool:
                 if getattr(source, name, None) in range(100, 600):
                     return True
     return False
-
-
-def _list_frames(error: BaseException) -> list[FrameType]:
-    return [frame for frame, _line in walk_tb(get_traceback(error))]
 
 
 def _get_class_path(cls: type) -> str:

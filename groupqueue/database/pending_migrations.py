@@ -13,7 +13,6 @@ import math
 import re
 import threading
 import time
-import traceback
 from concurrent import futures
 from typing import Any
 
@@ -25,7 +24,7 @@ from django.utils import timezone
 
 from groupqueue.common.service_threads import ServiceThread, mark_busy
 from groupqueue.core.database_errors import SCHEMA_ERRORS, ErrorKind, classify, describe
-from groupqueue.core.exception_chains import get_message, get_traceback, walk
+from groupqueue.core.exception_chains import get_frames, get_message, walk
 from groupqueue.core.transient_errors import is_outage
 from groupqueue.database import schema_changes
 from groupqueue.database.query_timeouts import query_timeout
@@ -178,7 +177,7 @@ def _find_schema_error(error: BaseException) -> tuple[_MigrationState, ErrorKind
     for related in walk(error):
         if (kind := classify(related)) and kind in SCHEMA_ERRORS:
             # Only the traceback shows which of Django's connections raised an error.
-            for frame, _ in traceback.walk_tb(get_traceback(related)):
+            for frame in get_frames(related):
                 if frame.f_code is DatabaseErrorWrapper.__exit__.__code__:
                     using = frame.f_locals["self"].wrapper.alias
                     # Further lines quote the statement or the row.
