@@ -43,6 +43,10 @@ SOURCE = """
     @task(dedup_key="event-{number}")
     def webhook(number):
         calls.append("webhook")
+
+    @task(dedup_key="refund-{number}", once=True)
+    def refund(number):
+        calls.append(f"refund-{number}")
 """
 
 
@@ -72,6 +76,10 @@ class Shop:
     def receive_webhooks(self) -> None:
         for queue in QUEUES:
             self.tasks.webhook.using(queue_name=queue).enqueue(1)
+
+    def receive_refunds(self) -> None:
+        for number, queue in enumerate(QUEUES * 3):
+            self.tasks.refund.using(queue_name=queue).enqueue(number)
 
     def work(self) -> None:
         for queue in QUEUES:
@@ -113,11 +121,25 @@ def start(default_server: Server, tmp_path: Path) -> Iterator[Callable[[str], Se
         server.kill()
 
 
-def follow(instructions: str, actions: dict[str, Callable[[], object]]) -> None:
-    """Perform the numbered steps in the manual's order. `actions` has the start of each step."""
+def follow(
+    instructions: str,
+    actions: dict[str, Callable[[], object]],
+    publish: Callable[[], None] = lambda: None,
+    *,
+    can_stop: bool = True,
+) -> None:
+    """Perform the numbered steps in the manual's order. `actions` has the start of each step.
+
+    `publish` is called after each step, unless the steps have stopped the publishers.
+    """
+    is_stopped = False
     for line in re.findall(r"^\d\. (.*)", instructions, re.MULTILINE):
         [action] = [action for text, action in actions.items() if line.startswith(text)]
         action()
+        if "publishers" in line:
+            is_stopped = can_stop and line.startswith("Stop")
+        if not is_stopped:
+            publish()
 
 
 def is_restore_pending() -> bool:
@@ -163,8 +185,9 @@ def test_replication_keeps_halts_and_dedup_keys(shop: Shop, start: Callable[[str
     assert shop.count_effects() == {"webhook": 2, "charge": 2, "ship": 2}
 
 
-def test_pauses_hold_halted_orders_without_replication(
-    shop: Shop, start: Callable[[str], Server]
+@pytest.mark.parametrize(("can_stop", "refund_runs"), [(True, 1), (False, 2)])
+def test_halted_orders_and_waiting_tasks_move_without_replication(
+    shop: Shop, start: Callable[[str], Server], *, can_stop: bool, refund_runs: int
 ) -> None:
     def change_connection() -> None:
         shop.connect(start("new").url)
@@ -177,6 +200,7 @@ def test_pauses_hold_halted_orders_without_replication(
                 assert run_cli("pause", group, "--queue", queue).code == 0
 
     shop.halt_orders()
+    shop.receive_refunds()
     halted: list[list[str]] = []
 
     actions: dict[str, Callable[[], object]] = {
@@ -187,14 +211,15 @@ def test_pauses_hold_halted_orders_without_replication(
         "Run `group_queues pause GROUP`": pause,
         "Start the workers": shop.work,
     }
-    follow(WITHOUT_REPLICATION, actions)
+    follow(WITHOUT_REPLICATION, actions, shop.receive_refunds, can_stop=can_stop)
     shop.receive_webhooks()
     shop.work()
 
-    assert shop.count_effects() == {"webhook": 4}
+    refunds = {f"refund-{number}": refund_runs for number in range(6)}
+    assert shop.count_effects() == {"webhook": 4, **refunds}
     shop.command("resume order-1")
     shop.work()
-    assert shop.count_effects() == {"webhook": 4, "charge": 2, "ship": 2}
+    assert shop.count_effects() == {"webhook": 4, "charge": 2, "ship": 2, **refunds}
 
 
 def test_arguments_of_deleted_tasks_are_erased(shop: Shop, default_client: redis.Redis) -> None:
