@@ -18,17 +18,20 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(600), requires_postgresql]
 WORKER = "django-admin run_group_workers --burst --concurrency 4 --conn-max-age 600"
 MODELS = """# shop/models.py
 from django.db import DEFAULT_DB_ALIAS, connections, models
+from groupqueue.tasks import task
 
 used = set()  # These references keep the garbage collector from hiding a leak.
+
+@task
+def record(order_id, count):
+    Parcel.objects.create(order_id=order_id, open_connections=count)
 
 class RecordingManager(models.Manager):
     def get_or_create(self, order_id):
         "Insert a row for every call, so that a repeat shows."
-        connection = connections[DEFAULT_DB_ALIAS]
-        connection.ensure_connection()
-        used.add(connection)
+        used.add(connections[DEFAULT_DB_ALIAS])
         count = sum(other.connection is not None for other in list(used))
-        self.create(order_id=order_id, open_connections=count)
+        record.{method}(order_id, count)
         if order_id % 8 == 7:  # The last order of every second task
             raise KeyError(order_id)
 
@@ -61,18 +64,24 @@ def database() -> Iterator[PostgreSQL]:
     database.drop()
 
 
-@pytest.mark.parametrize("options", [{}, {"pool": {"max_size": 21}}], ids=["direct", "pool"])
+@pytest.mark.parametrize(
+    ("method", "options"),
+    [("call", {}), ("call", {"pool": {"max_size": 21}}), ("enqueue", {})],
+    ids=["query", "pool", "enqueue"],
+)
 def test_threads_close_their_connections_and_repeat_no_write(
     project: Project,
     database: PostgreSQL,
     default_server: Server,
     default_client: redis.Redis,
+    method: str,
     options: dict[str, object],
 ) -> None:
     [example] = blocks(section(DOCS / "operations/databases.md", "Threads that a task starts"))
     settings = SETTINGS.format(database=database.settings(), options=options)
+    models = MODELS.format(method=method)
     project.create_from_manual()
-    project.write(Block("python", settings), Block("python", MODELS), example)
+    project.write(Block("python", settings), Block("python", models), example)
     project.environment["REDIS_URL"] = default_server.url
     project.run("django-admin migrate --run-syncdb")
     ids = project.shell(ENQUEUE)
@@ -80,6 +89,6 @@ def test_threads_close_their_connections_and_repeat_no_write(
     project.run(WORKER)
 
     statuses, parcels = json.loads(project.shell(REPORT.format(ids=ids)))
-    assert max(parcel["open_connections"] for parcel in parcels) <= 16
     assert [parcel["order_id"] for parcel in parcels] == list(range(160))
+    assert max(parcel["open_connections"] for parcel in parcels) <= 16
     assert statuses == ["SUCCESSFUL", "FAILED"] * 20
