@@ -74,6 +74,7 @@ def test_threads_close_their_connections_and_repeat_no_write(
     database: PostgreSQL,
     default_server: Server,
     default_client: redis.Redis,
+    *,
     method: str,
     options: dict[str, object],
 ) -> None:
