@@ -14,8 +14,9 @@ import pytest
 from django.core.management import call_command
 
 from groupqueue.management.commands import group_queues
-from support.servers import Server, free_port, guardian, start_server
+from support.servers import Server, free_port, guardian, start_server, wait_until
 from tests.management.conftest import QueueHelper, run_cli
+from tests.platforms import requires_linux
 
 pytestmark = pytest.mark.slow
 
@@ -82,8 +83,9 @@ def test_watch_exit_code_is_3_if_last_poll_failed(settings) -> None:
 
 
 @pytest.mark.long
+@requires_linux("the state of a process")
 def test_ctrl_c_exits_cleanly(default_server: Server, helper: QueueHelper) -> None:
-    process = subprocess.Popen(
+    with subprocess.Popen(
         [sys.executable, "-m", "django", "group_queues", "watch", "--every", "60", "--json"],
         cwd=ROOT,
         env={**os.environ, "DJANGO_SETTINGS_MODULE": "tests.settings"},
@@ -91,16 +93,19 @@ def test_ctrl_c_exits_cleanly(default_server: Server, helper: QueueHelper) -> No
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         start_new_session=True,
-    )
-    guardian.watch(process.pid)
-    try:
-        assert process.stdout is not None
-        assert json.loads(process.stdout.readline())["queue"] == "default"
-        process.send_signal(signal.SIGINT)
-        _, stderr = process.communicate(timeout=20)
-    finally:
-        process.kill()
-        process.wait()
-        guardian.unwatch(process.pid)
+    ) as process:
+        guardian.watch(process.pid)
+        try:
+            assert process.stdout is not None
+            assert json.loads(process.stdout.readline())["queue"] == "default"
+            # A signal that arrives just before a sleep starts is only handled when that sleep ends.
+            status = Path(f"/proc/{process.pid}/status")
+            wait_until(lambda: "State:\tS" in status.read_text(), "the command to sleep")
+            process.send_signal(signal.SIGINT)
+            _, stderr = process.communicate(timeout=20)
+        finally:
+            process.kill()
+            process.wait()
+            guardian.unwatch(process.pid)
 
     assert (process.returncode, stderr) == (0, b"")
