@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import shutil
 import signal
 import stat
@@ -22,6 +23,7 @@ from groupqueue.transport import embedded
 from groupqueue.transport.connections import get_async_transport, get_transport, location
 from groupqueue.transport.embedded import daemon
 from support.servers import available_kinds, server_program, wait_until
+from tests.platforms import requires_linux
 from tests.table_rows import row
 
 pytestmark = pytest.mark.slow
@@ -226,12 +228,17 @@ def test_killed_daemon_is_replaced(directory):
     assert execute(directory, "GET", "kept") == b"yes"
 
 
+@requires_linux("the list of file locks")
 def test_terminated_daemon_stops_server_and_directory_is_recreated(
     directory,
 ):
     embedded.ensure_running(directory)
+    pid = daemon_pid(directory)
+    # A signal that arrives just before flock() blocks is only handled when that call returns.
+    waiter = re.compile(rf"-> FLOCK +ADVISORY +WRITE +{pid} ")
+    wait_until(lambda: waiter.search(Path("/proc/locks").read_text()), "the daemon to block")
 
-    os.kill(daemon_pid(directory), signal.SIGTERM)
+    os.kill(pid, signal.SIGTERM)
     wait_until_stopped(directory)
     directory.rename(directory.with_name("moved"))
     embedded.ensure_running(directory)
