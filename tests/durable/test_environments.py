@@ -23,6 +23,7 @@ from groupqueue.outbox.durable.restoring import Restorer
 from groupqueue.outbox.durable.rows import KeptRows
 from groupqueue.outbox.inbox.pruning import InboxPruner
 from groupqueue.outbox.models import DatabaseName, InboxRecord, KeptMessage
+from groupqueue.outbox.relay import TableRelay
 from groupqueue.outbox.senders.keeping import KeepingDisposal
 from groupqueue.outbox.sliced_flows import SlicedFlow
 from groupqueue.testing import run_until_empty
@@ -240,6 +241,36 @@ def test_relays_on_two_servers_are_reported(configure, other_redis, caplog, monk
 
     assert "relays_conflict" in logged_actions(caplog)
     assert find_problems()["relays-conflict"] == "error"
+
+
+@pytest.mark.parametrize("staging_queue", ["default", "staging"])
+def test_sites_that_differ_in_prefix_need_different_queue_names(
+    settings, caplog, monkeypatch, staging_queue
+) -> None:
+    monkeypatch.setattr(checking, "CONFLICT_WINDOW_SECONDS", 3600)
+    publish_range(1)
+    production = new_relay()
+    options = settings.GROUPQUEUE["default"] | {"PREFIX": "staging"}
+    # Production's relay runs in this process too, so its queue must stay configured.
+    settings.GROUPQUEUE = settings.GROUPQUEUE | {staging_queue: options}
+    staging = TableRelay(staging_queue, "default", "relay", get_transport(staging_queue))
+
+    for _ in range(4):
+        production.poll()
+        staging.poll()
+
+    copies = get_queue(staging_queue).peek("group").messages
+    report = run_cli("doctor", "--json").stdout
+    if staging_queue == "default":
+        assert len(copies) == 1
+        assert "relays_conflict" in logged_actions(caplog)
+        assert "relays-conflict" in report
+        for output in (caplog.text, report):
+            assert re.search(r"PREFIX.*queue names", output, re.DOTALL)
+    else:
+        assert not copies
+        assert "relays_conflict" not in logged_actions(caplog)
+        assert "relays-conflict" not in report
 
 
 def test_repeated_losses_are_not_taken_for_two_servers(snapshots, caplog) -> None:

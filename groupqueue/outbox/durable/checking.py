@@ -176,10 +176,10 @@ class Checker:
         return reply is not None
 
     def _detect_conflict(self, shard: int) -> Flow[None]:
-        """Report a relay that uses the same database with another Redis.
+        """Report a relay that uses the same database with another Redis or prefix.
 
         The shard lacks the checkpoint's token. If it still has the last token that this relay
-        saved, another relay has saved a token since, and has probably stored it on another server.
+        saved, another relay has saved a token since, and has probably stored it elsewhere.
         """
         has_own_token = yield from self._has_token(shard, self._own_tokens.get(shard))
         if not has_own_token:
@@ -194,8 +194,9 @@ class Checker:
         queue = self._rows.config.name
         using = self._rows.using
         log.error(
-            "Workers that use another Redis server also relay queue %r from database %r, so"
-            " messages are handled on both. Stop the workers of one of the servers",
+            "Workers that use another Redis server or PREFIX also relay queue %r from database"
+            " %r, so messages are handled twice. Give sites that share a database different"
+            " queue names, or stop the workers that have outdated settings",
             queue,
             using,
             extra={"action": "relays_conflict", "queue": queue, "database": using},

@@ -30,7 +30,7 @@ MIRROR_TOKEN = b"T"
 # These are complete names.
 PROVENANCE = b"O"
 RELAYED_AT = b"H"  # The time of a relay's last heartbeat, in epoch milliseconds.
-CONFLICT_AT = b"C"  # When relays were last found to use different Redis servers.
+CONFLICT_AT = b"C"  # When relays were last found to use different Redis servers or prefixes.
 
 # The kinds that mirror a queue's controls; see controls.py.
 GROUP_KINDS = (PAUSE, GROUP_RATE)

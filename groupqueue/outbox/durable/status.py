@@ -26,7 +26,7 @@ class KeptStatus(NamedTuple):
     is_inherited: bool
     """Whether any rows came with a copy of another environment's database."""
     has_conflict: bool
-    """Whether the database has relays that use different Redis servers."""
+    """Whether the database has relays that use different Redis servers or prefixes."""
     has_relay: bool
 
 

@@ -120,8 +120,14 @@ def _check_kept_rows(
         hint = _("If it is a copy, run %(discard)s. If it replaces the original, run %(adopt)s.")
         yield Problem("rows-inherited", "error", text % fields, hint % commands)
     if status.has_conflict:
-        text = _("workers on two Redis servers are relaying from database '%(database)s'")
-        hint = _("Messages are handled on both. Stop the workers of one of the servers.")
+        text = _(
+            "workers with different Redis servers or PREFIX settings are relaying from database"
+            " '%(database)s'"
+        )
+        hint = _(
+            "Messages are handled twice. Give sites that share a database different queue names,"
+            " or stop the workers that have outdated settings."
+        )
         yield Problem("relays-conflict", "error", text % fields, hint)
     if not status.is_durable:
         text = _("DURABLE is off, but database '%(database)s' has kept rows: %(count)s")
