@@ -52,6 +52,7 @@ async def test_concurrent_claims_preserve_group_order(shard: Shard):
         while remaining:
             lease = await shard.transport.claim(f"worker-{number}", ONE_HOUR)
             if lease is None:
+                await asyncio.sleep(0)  # A call to fakeredis may never yield to the lease holders.
                 continue
             assert lease.group not in running
             running.add(lease.group)
