@@ -44,6 +44,17 @@ WIDEN_DURATIONS = r"""cells => cells.filter(cell => /^[\d.]+ (s|min|h|d)\b/.test
 WIDEN_COUNTS = r"""cells => cells.filter(cell => /^[\d,]+$/.test(cell.textContent))
     .forEach(cell => cell.textContent = "888,888")"""
 SET_OPEN = "(elements, open) => elements.forEach(element => element.open = open)"
+# Set a row's values and return the boxes of their lines, in one call so that no refresh intervenes.
+MEASURE_VALUES = """([row, values]) => {
+    const labels = Object.keys(values);
+    const find = label => document.querySelector(`${row} [data-label="${label}"] > bdi`);
+    labels.forEach(label => find(label).textContent = values[label]);
+    return Object.fromEntries(labels.map(label => {
+        const range = document.createRange();
+        range.selectNodeContents(find(label));
+        return [label, [...range.getClientRects()].map(box => box.toJSON())];
+    }));
+}"""
 
 
 @pytest.mark.extended
@@ -91,3 +102,32 @@ def test_phone_navigation_is_collapsed(sign_in: SignIn) -> None:
 
     expect(menu.locator("summary")).to_contain_text("Errors")
     expect(page.get_by_role("navigation", name="Pages")).to_have_count(0)
+
+
+def test_worker_ids_wrap_only_if_they_are_long(sign_in: SignIn) -> None:
+    page = sign_in("root")
+    page.set_viewport_size({"width": 1400, "height": 844})
+    page.goto(page.url.partition("?")[0] + "groups/?order=leased")
+    row = "#leased tbody tr"
+    values = {"Worker": "3f9c2a7be41d:812:9f3a61c2", "Last error": "The bank timed out. " * 4}
+
+    lines = page.evaluate(MEASURE_VALUES, [row, values])
+    assert len(lines["Worker"]) == 1
+
+    values["Worker"] = "shop-payments-worker-7c9f8d6b5-x2x4q:17:9f3a61c2"
+    for width in (375, 768, 1024, 1280, 1400):
+        page.set_viewport_size({"width": width, "height": 844})
+        page.evaluate(MEASURE_VALUES, [row, values])
+        assert page.evaluate(FIND_CLIPPED) == [], width
+
+
+def test_median_and_p95_do_not_touch(sign_in: SignIn) -> None:
+    page = sign_in("root")
+    page.set_viewport_size({"width": 1400, "height": 844})
+    page.goto(page.url.partition("?")[0] + "now/")
+    row = "#topics tbody tr"
+
+    lines = page.evaluate(MEASURE_VALUES, [row, {"Median": "212 ms", "p95": "480 ms"}])
+
+    [median], [p95] = lines["Median"], lines["p95"]
+    assert p95["left"] - median["right"] >= 10
