@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import datetime
+import sys
 from collections.abc import Mapping, Sequence
+from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
 from groupqueue.common.compat import accept_old_names
@@ -322,6 +324,24 @@ class CallEnded(GroupQueueError):
 
 # Raised by handlers --------------------------------------------------------------
 
+_created: ContextVar[set[str] | None] = ContextVar("groupqueue_created_exceptions", default=None)
+"""The class names of each Retry, Snooze and Reject that the running call has created.
+
+The set is changed in place, because the call's asyncio tasks and threads copy its context.
+"""
+
+
+def _record_creation(error: GroupQueueError) -> None:
+    created = _created.get()
+    if created is None:
+        return
+    frame = sys._getframe().f_back
+    while frame:
+        if frame.f_code.co_filename == "<frozen importlib._bootstrap>":
+            return  # The call is importing a module that keeps an instance for later.
+        frame = frame.f_back
+    created.add(type(error).__name__)
+
 
 class Retry(GroupQueueError):
     """Raise in a handler to fail the attempt and retry the message after a delay.
@@ -343,6 +363,7 @@ class Retry(GroupQueueError):
     delay_seconds: float | None = None  # A subclass might not call __init__().
 
     def __init__(self, delay: Duration | None = None, reason: str = "asked for") -> None:
+        _record_creation(self)
         super().__init__(reason)
         self.delay_seconds = None if delay is None else _validate_delay("Retry", delay)
 
@@ -365,6 +386,7 @@ class Snooze(GroupQueueError):
     delay_seconds: float = 1.0
 
     def __init__(self, until: Duration | datetime.datetime) -> None:
+        _record_creation(self)
         if isinstance(until, datetime.datetime):
             due = to_aware(until)
             if due is None:
@@ -386,5 +408,6 @@ class Reject(GroupQueueError):
     reason: str = "rejected"
 
     def __init__(self, reason: str = "rejected") -> None:
+        _record_creation(self)
         self.reason = str(reason)
         super().__init__(self.reason)

@@ -20,6 +20,7 @@ from groupqueue.exceptions import HandlerTimeout, Retry
 
 MAX_CHAINED_ERRORS = 5
 MAX_ERROR_CHARACTERS = 1000
+_DEFAULT_RETRY_REASON = str(Retry())
 # Includes the Unicode line and paragraph separators.
 _CONTROL_CHARACTERS = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]+")
 # In an exception group, the margin before each line adds one more space.
@@ -150,7 +151,7 @@ def format_frames(error: BaseException, limit: int | None = None) -> str:
 
 def _format_line(error: BaseException) -> str:
     message = get_message(error)
-    if issubclass(type(error), Retry) and message == str(Retry()):
+    if issubclass(type(error), Retry) and message == _DEFAULT_RETRY_REASON:
         message = "no reason given"  # The default of `reason` is part of the public signature.
     return f"{type(error).__name__}: {message}"
 

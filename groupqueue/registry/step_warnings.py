@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import re
 import time
@@ -150,6 +151,20 @@ def warn_about_shared_keys(
             owner,
             extra={"action": "task_key_shared"},
         )
+
+
+def warn_about_ignored_exceptions(name: str, class_names: set[str]) -> None:
+    """Warn that a call has succeeded although it created a Retry, Snooze or Reject."""
+    for class_name in sorted(class_names):
+        with contextlib.suppress(Exception):  # A failing log handler must not repeat the call.
+            log_once(
+                "%s created %s, but caught it or didn't raise it, so the call counted as a success"
+                " and its group continues. Raise the exception, and let it leave the function: put"
+                " `except (Retry, Snooze, Reject): raise` before any `except Exception`",
+                name,
+                class_name,
+                extra={"action": "task_exception_ignored"},
+            )
 
 
 def log_once(message: str, name: str, *details: str, extra: dict[str, str]) -> None:

@@ -19,7 +19,7 @@ from django.db import connections, transaction
 from django.dispatch import receiver
 from django.utils import timezone
 
-from groupqueue import conf
+from groupqueue import conf, exceptions
 from groupqueue.common.signatures import is_decorated
 from groupqueue.core.delivery import current_delivery
 from groupqueue.core.exception_chains import get_exc_info, unmask
@@ -28,6 +28,7 @@ from groupqueue.core.task_errors import StoredError, get_error_message, serializ
 from groupqueue.database.savepoints import Savepoints
 from groupqueue.handlers import exits
 from groupqueue.handlers.argument_types import Arguments
+from groupqueue.registry.step_warnings import warn_about_ignored_exceptions
 from groupqueue.tasks import compat, production_values
 from groupqueue.tasks.arguments import encode_arguments
 from groupqueue.tasks.backport_interop import log_as_expected
@@ -77,6 +78,8 @@ class _LocalCall(ABC):
         self.result.worker_ids.append(worker_id)
         compat.task_started.send(type(self.backend), task_result=self.result)
         savepoints = Savepoints()
+        created: set[str] = set()
+        token = exceptions._created.set(created)  # A calling task hasn't created these.
         try:
             with savepoints, exits.RollbackWatcher():
                 value = self._get_return_value()
@@ -94,8 +97,12 @@ class _LocalCall(ABC):
             if raise_errors:
                 raise
         else:
+            if created:
+                warn_about_ignored_exceptions(self.result.task.module_path, created)
             self._update(_return_value=value)
             self._finish(TaskResultStatus.SUCCESSFUL)
+        finally:
+            exceptions._created.reset(token)
 
     @abstractmethod
     def _get_return_value(self) -> Any:

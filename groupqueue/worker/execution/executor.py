@@ -33,13 +33,15 @@ from typing import Any
 from asgiref.sync import sync_to_async
 from django.dispatch import Signal
 
-from groupqueue import signals
+from groupqueue import exceptions, signals
 from groupqueue.core.delivery import Delivery
+from groupqueue.core.display_names import split_label
 from groupqueue.core.exception_chains import get_exc_info, get_traceback, unmask
 from groupqueue.core.settlements import Settlement
 from groupqueue.database import pending_migrations
 from groupqueue.database.scope import Scope, current_scope
 from groupqueue.handlers import exits
+from groupqueue.registry.step_warnings import warn_about_ignored_exceptions
 from groupqueue.worker.call import AttemptOutcome, CallResult, HandlerCall
 from groupqueue.worker.execution import stray_loops
 from groupqueue.worker.execution.database_connections import (
@@ -129,10 +131,9 @@ def invoke(
     try:
         if middleware is not None and middleware.entry_error is not None:
             # The handler can't run, but it doesn't need to if an earlier delivery has committed.
-            if handler.once:
-                has_committed = _recover_commit(call)
-                if has_committed:
-                    return _send_signals(call, _succeed(call))
+            has_committed = handler.once and _recover_commit(call)
+            if has_committed:
+                return _send_signals(call, _succeed(call))
             raise middleware.entry_error
         if signals.message_started.receivers:
             for delivery in call.deliveries:
@@ -140,6 +141,8 @@ def invoke(
         _keep_log_context(call)  # For a timeout.
 
         argument = call.deliveries[0] if handler.batch is None else list(call.deliveries)
+        created: set[str] = set()
+        exceptions._created.set(created)  # Each call has its own context, so no reset is needed.
         outer_loop = stray_loops.get_loop()
         try:
             if handler.once:
@@ -163,6 +166,8 @@ def invoke(
         finished = _get_finished(call, is_left_open=is_left_open)
         return _send_signals(call, _fail(call, unmask(error), finished))
     result = _succeed(call)
+    if created and result.outcome is _SUCCEEDED:
+        _warn_about_ignored(call, created)
     return _send_signals(call, result) if signals.message_succeeded.receivers else result
 
 
@@ -180,10 +185,9 @@ async def ainvoke(
     try:
         if middleware is not None and middleware.entry_error is not None:
             # The handler can't run, but it doesn't need to if an earlier delivery has committed.
-            if handler.once:
-                has_committed = await sync_to_async(_recover_commit)(call)
-                if has_committed:
-                    return await _asend_signals(call, _succeed(call))
+            has_committed = handler.once and await sync_to_async(_recover_commit)(call)
+            if has_committed:
+                return await _asend_signals(call, _succeed(call))
             raise middleware.entry_error
         if signals.message_started.receivers:
             for delivery in call.deliveries:
@@ -191,6 +195,8 @@ async def ainvoke(
         _keep_log_context(call)  # For a timeout.
 
         argument = call.deliveries[0] if handler.batch is None else list(call.deliveries)
+        created: set[str] = set()
+        exceptions._created.set(created)
         if handler.once:
             await _call_with_once(call, argument, wrap)
         else:
@@ -211,6 +217,8 @@ async def ainvoke(
         BaseException.with_traceback(error, original_traceback)
         return result
     result = _succeed(call)
+    if created and result.outcome is _SUCCEEDED:
+        await sync_to_async(_warn_about_ignored)(call, created)  # A log handler may query.
     if signals.message_succeeded.receivers:
         await _asend_signals(call, result)
     return result
@@ -347,6 +355,11 @@ def _succeed(call: HandlerCall) -> CallResult:
     if len(finished) == len(call.deliveries):
         return CallResult(finished, seconds)
     return get_interrupted_result(call, finished, seconds)
+
+
+def _warn_about_ignored(call: HandlerCall, class_names: set[str]) -> None:
+    _topic, name = split_label(call.handler.label)
+    warn_about_ignored_exceptions(name, class_names)
 
 
 def _get_finished(call: HandlerCall, *, is_left_open: bool) -> Sequence[Delivery]:
