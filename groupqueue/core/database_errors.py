@@ -54,6 +54,7 @@ _POSTGRESQL = {
         ErrorKind.PERMANENT,
     ),
 }
+_POSTGRESQL_IN_FAILED_TRANSACTION = "25P02"
 _POSTGRESQL_SERIALIZATION_FAILURE = "40001"
 _MYSQL = {
     **dict.fromkeys((1036, 1792, 1836, 1874), ErrorKind.READ_ONLY),
@@ -95,6 +96,11 @@ def describe(error: BaseException) -> str:
     """Return an error's message on one line, without the statement that PostgreSQL quotes."""
     message = get_message(error).partition("\nLINE ")[0]
     return " ".join(line.strip() for line in message.splitlines())
+
+
+def is_in_failed_transaction(error: BaseException) -> bool:
+    """Return whether Django's error says that PostgreSQL had already aborted the transaction."""
+    return _get_sqlstate(get_cause(error)) == _POSTGRESQL_IN_FAILED_TRANSACTION
 
 
 def is_serialization_failure(error: BaseException) -> bool:

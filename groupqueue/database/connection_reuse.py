@@ -1,4 +1,4 @@
-"""Apply --conn-max-age, and detect handlers that reconnect to a database for every message."""
+"""Limit how long connections are reused, and detect handlers that reconnect for every message."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 from django.dispatch import Signal
 
-from groupqueue.database.pools import is_pooled
+from groupqueue.database.pools import has_pooling_backend, is_pooled
 
 REPORT_AFTER_CONNECTIONS = 3
 # Other threads, such as the outbox relay's, connect on a timer rather than for each message.
@@ -30,6 +30,21 @@ def set_conn_max_age(seconds: float) -> None:
     for connection in connections.all(initialized_only=True):  # Opened during Django setup.
         if not connection.settings_dict["OPTIONS"].get("pool"):
             connection.close_at = time.monotonic() + seconds
+
+
+def expire_session(connection: BaseDatabaseWrapper) -> None:
+    """Treat a connection's session as too old to reuse, without disturbing its current user.
+
+    A third-party pool is left alone, because it would only pass the session to another thread.
+    """
+    session = connection.connection
+    if session is None or connection.vendor == "sqlite":
+        return
+    if connection.vendor == "postgresql" and connection.settings_dict["OPTIONS"].get("pool"):
+        # Tell psycopg's pool now, because the handler may return the session to it by itself.
+        session._expire_at = time.monotonic()
+    elif not has_pooling_backend(connection):
+        connection.close_at = time.monotonic()
 
 
 class ReconnectDetector:

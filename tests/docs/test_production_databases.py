@@ -11,13 +11,16 @@ import redis
 from support.servers import Server
 from tests.docs.project import Project
 from tests.markdown import Block
-from tests.worker.databases import MySQL, PostgreSQL, SQLite, requires_mysql, requires_postgresql
+from tests.worker.databases import (
+    DRIVER_SETUP,
+    MySQL,
+    PostgreSQL,
+    SQLite,
+    requires_mysql,
+    requires_postgresql,
+)
 
 SERVERS = {"psycopg": PostgreSQL, "psycopg2": PostgreSQL, "pymysql": MySQL}
-DRIVER_SETUP = {
-    "psycopg2": "import sys; sys.modules['psycopg'] = None",  # Django prefers psycopg 3.
-    "pymysql": "import pymysql; pymysql.install_as_MySQLdb()",
-}
 TASKS = """# shop/tasks.py
 from django.db import connection
 from groupqueue.tasks import task

@@ -30,6 +30,11 @@ TABLE = "CREATE TABLE notes (n INTEGER)"
 URL = os.environ.get("GROUPQUEUE_TEST_POSTGRESQL")
 """A PostgreSQL server to use instead of starting one. Its user must be able to create schemas."""
 MYSQL_LOGIN = {"HOST": "127.0.0.1", "USER": "root"}
+DRIVER_SETUP = {
+    "psycopg2": "import sys; sys.modules['psycopg'] = None",  # Django prefers psycopg 3.
+    "pymysql": "import pymysql; pymysql.install_as_MySQLdb()",
+}
+"""Code for a project's settings that selects a driver."""
 WRITE_STATEMENT = re.compile(r"\s*(ALTER|CREATE|DELETE|DROP|INSERT|RENAME|UPDATE)\b", re.IGNORECASE)
 
 

@@ -25,11 +25,13 @@ from django.db.backends.signals import connection_created
 from django.db.transaction import TransactionManagementError
 
 from groupqueue.common import fork_safety
+from groupqueue.core.database_errors import is_in_failed_transaction
 from groupqueue.database import failover, query_timeouts
 from groupqueue.database.connection_patches import install_execute_wrapper
-from groupqueue.database.connection_reuse import closed_in_transaction
+from groupqueue.database.connection_reuse import closed_in_transaction, expire_session
 from groupqueue.database.scope import check_scope
 from groupqueue.database.uncommitted_work import TransactionTracker
+from groupqueue.exceptions import CallEnded
 from groupqueue.middleware import Call
 from groupqueue.worker.execution import stray_loops
 from groupqueue.worker.execution.database_sessions import SessionRecorder
@@ -59,6 +61,7 @@ def check_pooled_connections() -> None:
 
 def watch_connections(scoreboard: Scoreboard) -> None:
     """Record this process's sessions, and watch for read-only errors and uncommitted writes."""
+    _Usage.is_worker = True
     _Usage.has_manual_commits = not all(
         settings["AUTOCOMMIT"] for settings in connections.settings.values()
     )
@@ -82,12 +85,15 @@ def watch_query(
 
     This function is installed as a database execute wrapper.
     """
-    check_scope()
     _thread.has_queried = True
     try:
+        check_scope()
         result = execute(sql, params, many, context)
     except Exception as error:
         failover.record_error(error)
+        if _Usage.is_worker and _is_refusal(error):
+            # The statement may have been cleanup, such as the release of an advisory lock.
+            expire_session(context["connection"])
         raise
     # On PostgreSQL, `is_usable` is replaced by a check that needs no query soon after a success.
     health_check = context["connection"].is_usable
@@ -208,6 +214,8 @@ class _Usage:
 
     has_connected = False
     has_manual_commits = False
+    is_worker = False
+    """False under `run_until_empty()`, whose connections belong to its caller."""
 
 
 class _ThreadUsage(threading.local):
@@ -244,6 +252,13 @@ def _get_tracker(connection: BaseDatabaseWrapper) -> TransactionTracker | None:
     if connection.settings_dict["AUTOCOMMIT"]:
         return None
     return TransactionTracker.for_connection(connection)
+
+
+def _is_refusal(error: Exception) -> bool:
+    """Return whether a statement was rejected because of a failed transaction or an ended call."""
+    if isinstance(error, TransactionManagementError | CallEnded):
+        return True
+    return is_in_failed_transaction(error)
 
 
 def _is_left_open(connection: BaseDatabaseWrapper) -> bool:
