@@ -129,7 +129,9 @@ def dumped(client: Any) -> dict[str, Any]:
             if (expires_ms := client.pexpiretime(name)) > 0
         },
         "values": {
-            name.decode("latin-1"): base64.b64encode(client.dump(name)).decode() for name in names
+            name.decode("latin-1"): base64.b64encode(value).decode()
+            for name in names
+            if (value := client.dump(name))  # A short lock may have expired meanwhile.
         },
     }
 
