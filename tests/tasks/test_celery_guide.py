@@ -11,7 +11,7 @@ import pytest
 from groupqueue import HandlerTimeout, get_queue
 from groupqueue.tasks import cancel, task
 from groupqueue.testing import run_until_empty
-from tests.markdown import DOCS, blocks, section
+from tests.markdown import DOCS, blocks, coded, rows, section
 from tests.tasks.conftest import Define
 
 if TYPE_CHECKING:
@@ -93,3 +93,35 @@ def test_decorator_can_be_shared(shop: Any, define: Define) -> None:
     jobs = define(source, "tests.steps", retrying_task=task(max_attempts=4))
 
     assert run(jobs.first.enqueue(), jobs.second.enqueue()) == [("FAILED", 4)] * 2
+
+
+def get_advice(heading: str, celery_code: str) -> list[str]:
+    """Return the code that a table's row gives for something in Celery."""
+    [advice] = [new for old, new in rows(GUIDE, heading) if celery_code in coded(old)]
+    return coded(advice)
+
+
+@pytest.mark.parametrize("index", [0, 1], ids=["context", "none"])
+@pytest.mark.parametrize(
+    ("answer", "paid", "shipped"), [(False, 10, 10), (True, 0, 10), (ValueError, 0, 0)]
+)
+def test_direct_call_of_a_bound_task_returns_and_raises(
+    shop: Any, define: Define, *, index: int, answer: object, paid: int, shipped: int
+) -> None:
+    source = f"""
+    @task(takes_context=True)
+    def is_paid(context, order_id):
+        return bank.is_paid(order_id)
+
+    @task(takes_context=True)
+    def fulfil(context):
+        if not {get_advice("Tasks", "is_paid(17)")[index]}:
+            bank.charge(17)
+        calls.append("ship")
+    """
+    jobs = define(source, "tests.steps", bank=shop.bank)
+    shop.bank.is_paid.side_effect = [answer] * 10
+
+    run(*(jobs.fulfil.enqueue() for _ in range(10)))
+
+    assert (shop.bank.charge.call_count, len(jobs.calls)) == (paid, shipped)
