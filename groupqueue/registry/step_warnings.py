@@ -155,21 +155,23 @@ def warn_about_shared_keys(
 
 def warn_about_ignored_exceptions(name: str, class_names: set[str]) -> None:
     """Warn that a call has succeeded although it created a Retry, Snooze or Reject."""
-    for class_name in sorted(class_names):
-        with contextlib.suppress(Exception):  # A failing log handler must not repeat the call.
-            log_once(
-                "%s created %s, but caught it or didn't raise it, so the call counted as a success"
-                " and its group continues. Raise the exception, and let it leave the function: put"
-                " `except (Retry, Snooze, Reject): raise` before any `except Exception`",
-                name,
-                class_name,
-                extra={"action": "task_exception_ignored"},
-            )
+    with contextlib.suppress(Exception):  # A failing log handler must not repeat the call.
+        log_once(
+            "%s created %s, but caught it or didn't raise it, so the call counted as a success"
+            " and its group continues. Raise the exception, and let it leave the function: put"
+            " `except (Retry, Snooze, Reject): raise` before any `except Exception`",
+            name,
+            " and ".join(sorted(class_names)),
+            extra={"action": "task_exception_ignored"},
+            per_detail=False,
+        )
 
 
-def log_once(message: str, name: str, *details: str, extra: dict[str, str]) -> None:
+def log_once(
+    message: str, name: str, *details: str, extra: dict[str, str], per_detail: bool = True
+) -> None:
     """Log a warning about a task or topic, unless this process has already done so."""
-    cause = (name, *details)
+    cause = (name, *details) if per_detail else (name,)
     causes = _logged.setdefault(message, set())
     if cause not in causes and len(causes) < MAX_CAUSES:
         causes.add(cause)

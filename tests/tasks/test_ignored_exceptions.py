@@ -62,6 +62,7 @@ SLIPS = {
     "with suppress(Exception): raise Busy": "Busy",
     "with suppress(Exception): poll.call()": "Retry",
     "Snooze(60)": "Snooze",
+    "Snooze(60) if len(calls) == 1 else Reject()": "Snooze",
     "return Retry(60)": "Retry",
     "Reject(); poll.apply()": "Reject",
     "poll.apply(); Reject()": "Reject",
