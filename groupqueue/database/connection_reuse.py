@@ -17,6 +17,7 @@ from groupqueue.database.pools import has_pooling_backend, is_pooled
 REPORT_AFTER_CONNECTIONS = 3
 # Other threads, such as the outbox relay's, connect on a timer rather than for each message.
 _HANDLER_THREADS = ("MainThread", "groupqueue-handler", "groupqueue-sync")
+_EXPIRED_SESSION = "groupqueue_expired_session"
 
 closed_in_transaction = Signal()
 """A signal for a `connection` that can't be reused because a read-only transaction is open."""
@@ -33,7 +34,7 @@ def set_conn_max_age(seconds: float) -> None:
 
 
 def expire_session(connection: BaseDatabaseWrapper) -> None:
-    """Treat a connection's session as too old to reuse, without disturbing its current user.
+    """Mark a connection's session, so that its pool or `close_expired_session()` ends it.
 
     A third-party pool is left alone, because it would only pass the session to another thread.
     """
@@ -44,7 +45,15 @@ def expire_session(connection: BaseDatabaseWrapper) -> None:
         # Tell psycopg's pool now, because the handler may return the session to it by itself.
         session._expire_at = time.monotonic()
     elif not has_pooling_backend(connection):
-        connection.close_at = time.monotonic()
+        # Don't set `close_at`, or the handler's close_old_connections() would end it too early.
+        vars(connection)[_EXPIRED_SESSION] = session
+
+
+def close_expired_session(connection: BaseDatabaseWrapper) -> None:
+    """Close a connection if it still has the session that `expire_session()` marked."""
+    session = vars(connection).pop(_EXPIRED_SESSION, None)
+    if session is not None and session is connection.connection:
+        connection.close()
 
 
 class ReconnectDetector:

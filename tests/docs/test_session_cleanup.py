@@ -101,6 +101,8 @@ def caught():
 def closed():
     caught()
     close_old_connections()
+    if not connection.settings_dict["OPTIONS"].get("pool"):
+        assert connection.connection is sessions[-1], "The session must last until the call ends."
 
 def ended():
     with lock():

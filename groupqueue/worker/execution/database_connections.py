@@ -28,7 +28,11 @@ from groupqueue.common import fork_safety
 from groupqueue.core.database_errors import is_in_failed_transaction
 from groupqueue.database import failover, query_timeouts
 from groupqueue.database.connection_patches import install_execute_wrapper
-from groupqueue.database.connection_reuse import closed_in_transaction, expire_session
+from groupqueue.database.connection_reuse import (
+    close_expired_session,
+    closed_in_transaction,
+    expire_session,
+)
 from groupqueue.database.scope import check_scope
 from groupqueue.database.uncommitted_work import TransactionTracker
 from groupqueue.exceptions import CallEnded
@@ -285,6 +289,7 @@ def _clean(connection: BaseDatabaseWrapper, *, should_reconnect: bool) -> None:
     if is_left_open:
         _end_transaction(connection)
         return
+    close_expired_session(connection)
     if connection.connection is None:
         return
     if not connection.autocommit:
