@@ -19,6 +19,7 @@ these functions' frames, so that would create a reference cycle.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import os
 import sys
@@ -218,7 +219,8 @@ async def ainvoke(
         return result
     result = _succeed(call)
     if created and result.outcome is _SUCCEEDED:
-        await sync_to_async(_warn_about_ignored)(call, created)  # A log handler may query.
+        with contextlib.suppress(RuntimeError):  # The thread limit may have been reached.
+            await sync_to_async(_warn_about_ignored)(call, created)  # A log handler may query.
     if signals.message_succeeded.receivers:
         await _asend_signals(call, result)
     return result
