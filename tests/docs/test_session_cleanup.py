@@ -88,7 +88,8 @@ def lock():
 
 def orm():
     with transaction.atomic(savepoint=False), lock():
-        Item.objects.bulk_create([Item(number=1), Item(number=1)])
+        Item.objects.create(number=1)
+        Item.objects.create(number=1)
 
 def raw():
     with transaction.atomic(), lock():
@@ -111,7 +112,8 @@ def ended():
 
 def ordinary():
     with lock(), transaction.atomic():
-        Item.objects.bulk_create([Item(number=1), Item(number=1)])
+        Item.objects.create(number=1)
+        Item.objects.create(number=1)
 
 def retry():
     with transaction.atomic(), lock():
