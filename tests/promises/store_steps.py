@@ -5,7 +5,7 @@ Like `store.py`, this script needs Redis 7.0 and runs from a checkout of that re
 
     PYTHONPATH=. python tests/promises/store_steps.py > release-6f19d62f.json
 
-The files of 72fd171e, e758c533, cc36511e and 55f51541 were made in the same way. Their
+The files of 72fd171e, e758c533, cc36511e, 55f51541 and b023c154 were made in the same way. Their
 `retried:/<group>` has the end of a rest.
 """
 
