@@ -20,6 +20,7 @@ from groupqueue.core.calls.publish import OtherGroupId, OtherTaskId
 from groupqueue.core.delivery import current_delivery
 from groupqueue.core.display_names import get_name
 from groupqueue.core.messages import Envelope
+from groupqueue.database.savepoints import Savepoints
 from groupqueue.transport.django_test_hooks import test_starting
 
 log = logging.getLogger("groupqueue")
@@ -153,30 +154,43 @@ def warn_about_shared_keys(
         )
 
 
+def claim_ignored_warning(name: str) -> bool:
+    """Return whether the caller is the first to `warn_about_ignored_exceptions` for this name."""
+    return _claim("task_exception_ignored", (name,))
+
+
 def warn_about_ignored_exceptions(name: str, class_names: set[str]) -> None:
     """Warn that a call has succeeded although it created a Retry, Snooze or Reject."""
-    with contextlib.suppress(Exception):  # A failing log handler must not repeat the call.
-        log_once(
+    # A failing log handler must neither repeat the call nor break its caller's transaction.
+    with contextlib.suppress(Exception), Savepoints():
+        _log(
             "%s created %s, but caught it or didn't raise it, so the call counted as a success"
             " and its group continues. Raise the exception, and let it leave the function: put"
             " `except (Retry, Snooze, Reject): raise` before any `except Exception`",
             name,
             " and ".join(sorted(class_names)),
             extra={"action": "task_exception_ignored"},
-            per_detail=False,
         )
 
 
-def log_once(
-    message: str, name: str, *details: str, extra: dict[str, str], per_detail: bool = True
-) -> None:
+def log_once(message: str, name: str, *details: str, extra: dict[str, str]) -> None:
     """Log a warning about a task or topic, unless this process has already done so."""
-    cause = (name, *details) if per_detail else (name,)
-    causes = _logged.setdefault(message, set())
-    if cause not in causes and len(causes) < MAX_CAUSES:
-        causes.add(cause)
-        template = f"{message} [{extra['action']}]"
-        log.warning(template, name, *details, extra=extra | {"topic": name})
+    if _claim(message, (name, *details)):
+        _log(message, name, *details, extra=extra)
+
+
+def _claim(warning: str, cause: tuple[str, ...]) -> bool:
+    """Record a warning's cause, and return whether it is new."""
+    causes = _logged.setdefault(warning, set())
+    if cause in causes or len(causes) >= MAX_CAUSES:
+        return False
+    causes.add(cause)
+    return True
+
+
+def _log(message: str, name: str, *details: str, extra: dict[str, str]) -> None:
+    template = f"{message} [{extra['action']}]"
+    log.warning(template, name, *details, extra=extra | {"topic": name})
 
 
 def _read_name(queue: str, envelope: Envelope) -> str:

@@ -28,7 +28,7 @@ from groupqueue.core.task_errors import StoredError, get_error_message, serializ
 from groupqueue.database.savepoints import Savepoints
 from groupqueue.handlers import exits
 from groupqueue.handlers.argument_types import Arguments
-from groupqueue.registry.step_warnings import warn_about_ignored_exceptions
+from groupqueue.registry.step_warnings import claim_ignored_warning, warn_about_ignored_exceptions
 from groupqueue.tasks import compat, production_values
 from groupqueue.tasks.arguments import encode_arguments
 from groupqueue.tasks.backport_interop import log_as_expected
@@ -97,7 +97,7 @@ class _LocalCall(ABC):
             if raise_errors:
                 raise
         else:
-            if created:
+            if created and claim_ignored_warning(self.result.task.module_path):
                 warn_about_ignored_exceptions(self.result.task.module_path, created)
             self._update(_return_value=value)
             self._finish(TaskResultStatus.SUCCESSFUL)

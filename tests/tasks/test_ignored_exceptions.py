@@ -12,6 +12,7 @@ from unittest import mock
 import pytest
 from django.contrib.auth.models import Group
 from django.core.files.storage import default_storage
+from django.db import transaction
 
 from groupqueue import Reject, Retry, Snooze, handler, publish
 from groupqueue.testing import run_until_empty
@@ -195,6 +196,33 @@ def test_log_handler_can_query_and_fail(define: Define, body: str) -> None:
         assert run_until_empty().processed == 1
 
     assert Group.objects.get().name == "task_exception_ignored"
+
+
+@pytest.mark.parametrize("body", ["Retry()", "await sync_to_async(Retry)()"])
+@pytest.mark.parametrize("runner", ["apply", "run_until_empty"])
+def test_log_handlers_failed_query_spares_the_callers_transaction(
+    define: Define, body: str, runner: str
+) -> None:
+    class FailingHandler(logging.Handler):
+        def emit(self, record: Any) -> None:
+            attempts.append(record.action)
+            Group.objects.create(name="before")
+
+    attempts: list[str] = []
+    charge = define_jobs(define, body).charge
+    result = charge.enqueue(1)
+    logger = logging.getLogger("groupqueue")
+
+    with mock.patch.object(logger, "handlers", [FailingHandler("WARNING")]), transaction.atomic():
+        Group.objects.create(name="before")
+        if runner == "apply":
+            result = charge.apply(1)
+        else:
+            run_until_empty()
+            result.refresh()
+
+    assert attempts == ["task_exception_ignored"]
+    assert (result.status, Group.objects.count()) == ("SUCCESSFUL", 1)
 
 
 def test_example_in_the_manual_retries(define: Define, caplog: Log) -> None:

@@ -42,7 +42,7 @@ from groupqueue.core.settlements import Settlement
 from groupqueue.database import pending_migrations
 from groupqueue.database.scope import Scope, current_scope
 from groupqueue.handlers import exits
-from groupqueue.registry.step_warnings import warn_about_ignored_exceptions
+from groupqueue.registry.step_warnings import claim_ignored_warning, warn_about_ignored_exceptions
 from groupqueue.worker.call import AttemptOutcome, CallResult, HandlerCall
 from groupqueue.worker.execution import stray_loops
 from groupqueue.worker.execution.database_connections import (
@@ -167,8 +167,8 @@ def invoke(
         finished = _get_finished(call, is_left_open=is_left_open)
         return _send_signals(call, _fail(call, unmask(error), finished))
     result = _succeed(call)
-    if created and result.outcome is _SUCCEEDED:
-        _warn_about_ignored(call, created)
+    if created and result.outcome is _SUCCEEDED and claim_ignored_warning(_get_name(call)):
+        warn_about_ignored_exceptions(_get_name(call), created)
     return _send_signals(call, result) if signals.message_succeeded.receivers else result
 
 
@@ -218,9 +218,10 @@ async def ainvoke(
         BaseException.with_traceback(error, original_traceback)
         return result
     result = _succeed(call)
-    if created and result.outcome is _SUCCEEDED:
-        with contextlib.suppress(RuntimeError):  # The thread limit may have been reached.
-            await sync_to_async(_warn_about_ignored)(call, created)  # A log handler may query.
+    if created and result.outcome is _SUCCEEDED and claim_ignored_warning(_get_name(call)):
+        # A log handler may query, which takes a thread. The thread limit may have been reached.
+        with contextlib.suppress(RuntimeError):
+            await sync_to_async(warn_about_ignored_exceptions)(_get_name(call), created)
     if signals.message_succeeded.receivers:
         await _asend_signals(call, result)
     return result
@@ -359,9 +360,9 @@ def _succeed(call: HandlerCall) -> CallResult:
     return get_interrupted_result(call, finished, seconds)
 
 
-def _warn_about_ignored(call: HandlerCall, class_names: set[str]) -> None:
+def _get_name(call: HandlerCall) -> str:
     _topic, name = split_label(call.handler.label)
-    warn_about_ignored_exceptions(name, class_names)
+    return name
 
 
 def _get_finished(call: HandlerCall, *, is_left_open: bool) -> Sequence[Delivery]:
