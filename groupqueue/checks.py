@@ -18,6 +18,7 @@ from django.utils.module_loading import import_string
 
 from groupqueue import conf, handlers, registry, transport
 from groupqueue.common.system import system
+from groupqueue.core.display_names import TASK_TOPICS
 from groupqueue.core.payload_types import PayloadMismatch
 from groupqueue.core.periodic_schedules import tick_payload
 from groupqueue.core.problem_ids import PROBLEM_IDS
@@ -117,11 +118,12 @@ def check_handlers(**_kwargs: Any) -> Messages:
     return [
         checks.Warning(
             f"{handler!r} publishes to queue {handler.queue!r}, which is not defined in GROUPQUEUE",
-            hint=f"Available queues: {', '.join(queues)}.",
+            hint=f"Set its queue option to one of: {', '.join(queues)}.",
             id=f"{TAG}.W006",
         )
         for handler in handlers.registered().values()
         if queues and handler.queue not in queues
+        if handler.topic not in TASK_TOPICS  # Each call of a task names its own queue.
     ]
 
 
@@ -281,7 +283,7 @@ def check_embedded(**_kwargs: Any) -> Messages:
             hint=(
                 "The embedded server is meant for development and tests: it has no replica, and it"
                 " stops when its last client process exits. Point CONNECTION at a production"
-                " server."
+                f" server. {transport.connections.MOVING_HINT}"
             ),
             id=f"{TAG}.W003",
         )
@@ -304,8 +306,8 @@ def check_shared_cache(**_kwargs: Any) -> Messages:
                     if config.durable
                     else ", including the queue's messages."
                 )
-                + " Use a separate database for the queue, or silence this check if the cache is"
-                " never cleared."
+                + f" {transport.connections.SHARED_CACHE_HINT} If the cache is never cleared, you"
+                " can silence this check."
             ),
             id=f"{TAG}.W005",
         )
@@ -371,8 +373,8 @@ def _check_alias(path: str, alias: str) -> Iterator[checks.CheckMessage]:
     if alias not in backends:
         yield checks.Error(
             f"{path} is {alias!r}, which is not defined in CACHES",
-            hint="Use a redis:// URL or a django-redis cache alias. Available aliases:"
-            f" {', '.join(backends)}.",
+            hint="Use a redis:// URL. The alias of a django-redis cache works too, but clearing"
+            f" that cache deletes the queue's data. Available aliases: {', '.join(backends)}.",
             id=f"{TAG}.E002",
         )
     elif importlib.util.find_spec("django_redis") is None:
@@ -385,7 +387,8 @@ def _check_alias(path: str, alias: str) -> Iterator[checks.CheckMessage]:
         yield checks.Error(
             f"{path} refers to the cache {alias!r}, which uses {backends[alias]!r} instead of"
             " a django-redis backend",
-            hint="Use a cache with the backend 'django_redis.cache.RedisCache', or a redis:// URL.",
+            hint="Use a redis:// URL. A cache with the backend 'django_redis.cache.RedisCache'"
+            " works too, but clearing that cache deletes the queue's data.",
             id=f"{TAG}.E004",
         )
 

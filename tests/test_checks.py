@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import importlib.util
 from collections.abc import Iterable
 from datetime import datetime
@@ -12,7 +13,7 @@ import redis
 from django.core.checks import CheckMessage, Error, Warning, run_checks
 from django_redis.cache import RedisCache
 
-from groupqueue import Delivery, handler, registry
+from groupqueue import Delivery, conf, handler, registry
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.transport import embedded
 from groupqueue.transport.diagnostics import preflight
@@ -70,7 +71,10 @@ def test_missing_setting_error_includes_an_example(settings: Settings) -> None:
     messages = get_messages(deploy=True)
 
     assert ids(messages) == ["groupqueue.E001"]
-    assert 'add GROUPQUEUE = {"default": {"CONNECTION": "default"}}' in messages[0].msg
+    example = ast.literal_eval(messages[0].msg.partition("add GROUPQUEUE = ")[2])
+    assert example["default"]["CONNECTION"].startswith("redis://")
+    settings.GROUPQUEUE = example
+    assert conf.get_config("default").durable
 
 
 def test_short_visibility_timeout_causes_a_warning(settings: Settings) -> None:

@@ -58,7 +58,11 @@ def _get_hints() -> dict[str, str]:
     """Return hints that name the admin's buttons, for problems whose own hints name commands."""
     return {
         "halted": _("Open Errors to see why. Once it's fixed, choose “Retry one” or “Resume all”."),
-        "dead-letters": _("Errors counts them by cause. Once that's fixed, choose “Redrive”."),
+        "dead-letters": _(
+            "Errors counts them by cause. Once that's fixed, filter Dead letters by reason, and"
+            " choose “Redrive”. Without that filter, a redrive also runs the messages that an"
+            " operator has skipped."
+        ),
         "topic-failing": _(
             "Its page shows why. If a service is down, pausing it there keeps the messages"
             " from using up their attempts."
@@ -69,10 +73,13 @@ def _get_hints() -> dict[str, str]:
             " and publishing still works."
         ),
         "group-blocked": _(
-            "The group's page shows why, and lets you retry or skip the message. If such a wait is"
-            " normal, set retry_for on the task or handler."
+            "The group's page shows why, and lets you retry the message. If you skip it, its group"
+            " continues without it. If such a wait is normal, set retry_for on the task or handler."
         ),
-        "group-paused": _("Choose “Resume” on the group's page to deliver its messages."),
+        "group-paused": _(
+            "The pause may keep a step from running, or from running again, so check the group's"
+            " page. If all of its messages should run, choose “Resume” there."
+        ),
         "timed-out": _("The group's page shows where it hung. Fix that, or raise its timeout."),
         "schedule-failed": _("Fix the cause, then choose “Redrive” or “Delete” on its page."),
         "outbox-refused": _(

@@ -204,8 +204,9 @@ def _validate_expected_error(option: str, error_class: type[BaseException]) -> N
     is_too_broad = issubclass(UnknownTask, error_class) or error_class is ExceptionGroup
     if is_too_broad or not can_be_expected(error_class):
         raise ConfigurationError(
-            f"{option} cannot be 'fail', which would discard unfinished work without an alert: list"
-            " the specific exceptions that your code raises on purpose, or use 'dead_letter'"
+            f"{option} cannot be 'fail', which would discard unfinished work without an alert: use"
+            " 'halt', which stops the group, or list only the specific exceptions that your code"
+            " raises on purpose. With 'fail' or 'dead_letter', the group's later steps run"
         )
 
 

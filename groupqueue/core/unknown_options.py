@@ -9,6 +9,9 @@ from typing import Any, NoReturn, TypeVar
 
 F = TypeVar("F", bound=Callable[..., Any])
 
+_DELAY_NOTE = "A group's later steps don't wait for a delayed one."
+_EXPIRY_NOTE = "It is in seconds, not milliseconds. A group continues without a step that expires."
+
 # Options of Celery, RQ, Huey, Dramatiq and groupqueue's other functions: their names, the options
 # that can replace them, and advice for a function that has none of those.
 _EQUIVALENTS = (
@@ -27,7 +30,12 @@ _EQUIVALENTS = (
         "on_error",
         "set on_error on the handler or task",
     ),
-    ("throws", "", "list expected errors in the task's or handler's on_error={SoldOut: 'fail'}"),
+    (
+        "throws",
+        "",
+        "set on_error on the handler or task. {SoldOut: 'halt'} stops the group. {SoldOut: 'fail'}"
+        " ends the call without an alert, and lets the group's later steps run",
+    ),
     (
         "time_limit job_timeout timeout",
         "timeout handler_timeout",
@@ -42,13 +50,26 @@ _EQUIVALENTS = (
     (
         "countdown delay",
         "delay run_after",
-        "use publish(delay=…) or task.using(run_after=…)",
+        f"use publish(delay=…) or task.using(run_after=…). {_DELAY_NOTE}",
     ),
-    ("eta run_after", "eta run_after", "use publish(eta=…) or task.using(run_after=…)"),
-    ("expires ttl max_age expires_in", "expires_in", "use publish(expires_in=…)"),
+    (
+        "eta run_after",
+        "eta run_after",
+        f"use publish(eta=…) or task.using(run_after=…). {_DELAY_NOTE}",
+    ),
+    (
+        "expires ttl max_age expires_in",
+        "expires_in",
+        f"use publish(expires_in=…) or task.using(expires_in=…). {_EXPIRY_NOTE}",
+    ),
     ("queue queue_name routing_key", "queue queue_name", ""),
     ("at_front priority", "priority", "use publish(priority=…)"),
-    ("job_id task_id", "dedup_key", "use publish(dedup_key=…) to prevent duplicates"),
+    (
+        "job_id task_id",
+        "",
+        "ids are generated, so save result.id, or the id that publish() returns. A dedup_key isn't"
+        " an id: it drops later calls with that key, even after the first has finished",
+    ),
     ("meta", "headers", ""),
     ("crontab cron_string cron", "cron", "set cron on the handler or task"),
     ("run_every interval every", "every", "set every on the handler or task"),
@@ -56,7 +77,12 @@ _EQUIVALENTS = (
     ("tz", "timezone", ""),
     ("bind context", "takes_context", "a handler always receives its Delivery"),
     ("name actor_name", "", "a handler is named by its topic, and a task by its dotted path"),
-    ("depends_on link", "", "to run messages in order, give them the same group"),
+    (
+        "depends_on link",
+        "",
+        "give the steps the same group and on_exhausted='halt', so that a failure stops the later"
+        " ones",
+    ),
     (
         "rate_limit",
         "rate",
@@ -70,7 +96,12 @@ _EQUIVALENTS = (
         "share options by reusing the decorator that task(…) returns, wrap the function in another"
         " decorator, and replace hooks with signal receivers",
     ),
-    ("on_success on_failure", "", "use a signal, such as Django's task_finished for a task"),
+    (
+        "on_success on_failure",
+        "",
+        "use a signal, such as Django's task_finished for a task. It is sent for successes and"
+        " failures, so check the result's status",
+    ),
     ("retry_jitter", "", "retry delays always have jitter"),
     ("acks_late reject_on_worker_lost", "", "messages are always acknowledged after handling"),
     (
@@ -84,9 +115,11 @@ _NOTES = {
     "max_attempts": "It counts the first attempt too.",
     "backoff": "It takes the initial and maximum delay, in seconds.",
     "on_error": "It maps exception classes to policies; by default, every exception is retried.",
-    "timeout": "It is in seconds.",
+    "timeout": "It is in seconds. A call that times out runs again, even with max_attempts=1.",
     "result_retention": "It is in seconds, and 0 stores no result.",
-    "run_after": "It takes a datetime.",
+    "run_after": f"It takes a datetime. {_DELAY_NOTE}",
+    "delay": _DELAY_NOTE,
+    "expires_in": _EXPIRY_NOTE,
 }
 
 

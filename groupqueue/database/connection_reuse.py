@@ -79,7 +79,8 @@ class ReconnectDetector:
         if connection.settings_dict["CONN_MAX_AGE"] == 0:
             self._count(
                 connection,
-                "CONN_MAX_AGE is 0. To reuse connections, start the worker with --conn-max-age 600",
+                "CONN_MAX_AGE is 0. To reuse connections, start the worker with --conn-max-age 600."
+                " Temporary tables, session settings and locks then outlast their call",
             )
 
     def _on_closed_in_transaction(self, connection: BaseDatabaseWrapper, **_: object) -> None:

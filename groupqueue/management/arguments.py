@@ -251,7 +251,11 @@ def add_dead_letter_filters(parser: CommandParser) -> None:
 def add_dead_letter_selection(parser: CommandParser) -> None:
     """Add the arguments that select dead letters to redrive or delete."""
     parser.add_argument("entries", nargs="*", metavar="ENTRY", help="Entry ids of dead letters.")
-    parser.add_argument("--all", action="store_true", help="Select all dead letters in the queue.")
+    parser.add_argument(
+        "--all",
+        action="store_true",
+        help="Select all dead letters in the queue, including messages that were skipped.",
+    )
     parser.add_argument(
         "--cutoff",
         metavar="ENTRIES",

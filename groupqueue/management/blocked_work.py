@@ -18,6 +18,7 @@ from groupqueue.common.trace_suppression import suppress_tracing
 from groupqueue.core.display_names import abbreviate_group
 from groupqueue.core.inspection.snapshot import GroupView, Snapshot
 from groupqueue.core.inspection.snapshot_merging import read_snapshot
+from groupqueue.core.inspection.stored_messages import get_expiry_ms
 from groupqueue.exceptions import GroupQueueError
 from groupqueue.management.output import excerpt, identifier, pluralize
 from groupqueue.queues import PartialQueue, get_queue
@@ -199,18 +200,22 @@ class QueueWatcher:
 
         # The rest of a concurrent group doesn't wait for a message that has failed.
         is_alone = view.is_started or view.group == view.head_id
+        subcommand = "retry"
         if view.state == "halted":
             age = format_duration((now - (view.held_since or now)).total_seconds())
             text = f"{name} failed {age} ago{error}"
             text = f"{text} and is halted." if is_alone else f"{group} is halted: {text}."
             advice = "Fix the cause, then retry it:"
+            if get_expiry_ms(view) <= now.timestamp() * 1000:
+                advice = "It has expired, so a retry would drop it. To see what to do:"
+                subcommand = "explain"
         else:
             delay = format_duration(((view.due_at or now) - now).total_seconds())
             text = f"{name} failed{error} and will be retried in {delay}."
             text = text if is_alone else f"{group} is retrying: {text}"
             advice = "To retry it now:"
         text += _format_waiting(_count_waiting(view), f"later {noun}")
-        return Notice(text, advice, self._format_command("retry", view.group))
+        return Notice(text, advice, self._format_command(subcommand, view.group))
 
     def _describe_others(
         self, snapshot: Snapshot, views: list[GroupView], named: int = MAX_LISTED

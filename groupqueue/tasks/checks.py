@@ -217,7 +217,8 @@ def _describe_shared_key(steps: Sequence[_Step]) -> checks.CheckMessage:
         f"The tasks {_name_tasks(steps)} share {_describe_option(steps[0], 'dedup_key')}. If one"
         " has used a key, another's call with that key never runs, and its group continues"
         " without it",
-        hint=f"Start each key with its task's name{example}.",
+        hint=f"Start each key with its task's name{example}. Old and new keys don't match, so a"
+        " duplicate can run during that deploy.",
         id=f"{TAG}.W022",
     )
 

@@ -117,13 +117,14 @@ def validate_coalescing(where: str, options: Mapping[str, Any], *, is_merged: bo
         raise InvalidTask(f"{where}: {error}") from None
     if is_merged and window is not None and not coalesce:
         raise InvalidTask(
-            f"{where}: window={window!r} requires coalesce=True. To delay each call instead, use"
-            " run_after"
+            f"{where}: window={window!r} requires coalesce=True. To run every call, remove window."
+            " In a group, coalesce only runs the newest waiting call, whatever its arguments"
         )
     if coalesce and any(options.get(name) is not None for name in CONCURRENCY_OPTIONS):
         raise InvalidTask(
             f"{where}: coalesce cannot be combined with concurrency or concurrency_key. Equal calls"
             " already run one at a time. To limit all calls of the task, give it its own queue"
+            " that only one worker process serves. That worker's --concurrency is the limit"
         )
 
 

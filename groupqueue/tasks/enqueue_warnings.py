@@ -252,7 +252,10 @@ def _log_commit_hook(path: str, site: str) -> None:
     """
     log.warning(
         "Task %s was enqueued by an on_commit() callback at %s, so a crash right after the commit"
-        " would lose it. Call enqueue() directly in the transaction: it waits for the commit",
+        " would lose it. If the transaction is on the task backend's DATABASE, call enqueue()"
+        " directly in it, which waits for the commit. Take the group's earlier steps out of"
+        " on_commit() too, including publish(), or they will run after this one. On another"
+        " database, keep the callback, or the task will run even after a rollback",
         path,
         site,
         extra={"action": "task_enqueued_after_commit"},

@@ -28,8 +28,8 @@ def check_context(task: Task[..., Any], args: Sequence[Any], kwargs: Mapping[str
     if issubclass(value_class, _ARGUMENT_CLASSES) or value_class in _ARGUMENT_CONTAINERS:
         raise TypeError(
             f"the task {task.module_path} takes a context as its first argument, got"
-            f" {value_class.__name__}: use .apply() or .aapply() to run it with a real context, or"
-            " pass None or a mock first"
+            f" {value_class.__name__}: pass the calling task's context first, or None if this task"
+            " doesn't read it. .apply() creates a context, but doesn't raise the task's exception"
         )
 
 

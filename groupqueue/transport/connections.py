@@ -41,6 +41,15 @@ from groupqueue.transport.urls import CLUSTER_SCHEMES, SCHEMES, validate_url
 if TYPE_CHECKING:
     from fakeredis import FakeRedis, FakeServer
 
+MOVING_HINT = (
+    "Moving a queue that is in use can lose or repeat its messages, so see"
+    ' "Moving to a new Redis" in the manual (docs/operations/moving-data.md).'
+)
+SHARED_CACHE_HINT = (
+    "Move the cache, not the queue, to another server or database. If CONNECTION refers to that"
+    f" cache, first set it to the cache's current URL. {MOVING_HINT}"
+)
+
 _EMBEDDED_SCHEME = "embedded://"
 _DATABASE_NUMBER = re.compile(r"(/|\?db=)\d+(?= |$)")
 

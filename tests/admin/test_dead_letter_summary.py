@@ -110,6 +110,22 @@ def test_redrive_affects_only_the_counted_dead_letters(
     assert redrive(sharded, manager, keys) == {"1000-0@0", "2000-0@1", "3000-0@2"}
 
 
+def test_redrive_says_if_it_runs_skipped_messages(sharded: ShardedQueue, manager: Client) -> None:
+    sharded.dead_letter(0, "8000-0", error="KeyError: <i>secret 9", reason="skipped")
+
+    page = get_page(manager, admin_url("errors"))
+    everything, _delete = get_page(manager, admin_url("dead")).controls()
+    filtered, _delete = get_page(manager, admin_url("dead"), reason="why").controls()
+
+    expected = [True, False, False, False]
+    assert ["skipped" in row["Error"].text for row in page.tables["failures"]] == expected
+    assert ["skipped" in form.text for form in page.controls()] == expected
+    assert ("skipped" in everything.text, "skipped" in filtered.text) == (True, False)
+    assert "8000-0@0" not in redrive(sharded, manager, filtered)
+    [keys] = get_page(manager, admin_url("errors"), error="KeyError").controls()
+    assert redrive(sharded, manager, keys) == {"8000-0@0"}
+
+
 def test_scan_is_bounded_and_redrive_leaves_unscanned_kinds(
     sharded: ShardedQueue, manager: Client, calls_made: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import re
 import shlex
+import time
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,6 +16,7 @@ from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.inspection import message_counts
 from groupqueue.management.subcommands import stats
+from groupqueue.reports.message_details import base as details
 from groupqueue.testing import run_until_empty
 from tests.management.conftest import QueueHelper, run_cli, type_input
 
@@ -94,6 +97,55 @@ def test_advised_skip_lets_the_next_message_run(helper: QueueHelper) -> None:
 
     assert f"starting with ship ({ship})" in result.stdout
     assert helper.claim().id == ship
+
+
+@pytest.mark.parametrize("state", ["halted", "paused"])
+def test_advice_on_an_expired_step_runs_no_later_step(
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch, state: str
+) -> None:
+    publish("charge", 1, group="order", expires_in=3600)
+    publish("ship", 1, group="order")
+    if state == "halted":
+        helper.transport.settle(Settlement.halt(helper.claim(), "max_attempts", "KeyError"))
+    else:
+        helper.queue.pause("order")
+    assert "expired" not in run_cli("explain", "order").stdout + run_cli("doctor").stdout
+    monkeypatch.setattr(details, "time", SimpleNamespace(time=lambda: time.time() + 7200))
+
+    peek, purge, last_resort = get_commands("order")
+
+    assert "has expired" in run_cli("explain", "order").stdout
+    assert ("have expired" in run_cli("doctor").stdout) == (state == "halted")
+    assert last_resort[0] == {"halted": "skip", "paused": "resume"}[state]
+    assert "ship" in run_cli(*peek).stdout
+    assert run_cli(*purge, "--yes").code == 0
+    assert not helper.queue.peek("order").messages
+
+
+@pytest.mark.parametrize("options", [{"group": None}, {"group": "limited", "width": 2}], ids=str)
+def test_expired_message_without_later_steps_is_not_purged(
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch, options: Any
+) -> None:
+    message_id = publish("charge", 1, expires_in=3600, **options)
+    helper.transport.settle(Settlement.halt(helper.claim(), "max_attempts", "KeyError"))
+    monkeypatch.setattr(details, "time", SimpleNamespace(time=lambda: time.time() + 7200))
+    group = options["group"] or message_id
+
+    assert "has expired" in run_cli("explain", group).stdout
+    assert [command[0] for command in get_commands(group)] == ["retry", "skip"]
+
+
+@pytest.mark.parametrize("reason", ["max_attempts", "-it's $HOME"])
+def test_advised_redrive_leaves_skipped_messages(helper: QueueHelper, reason: str) -> None:
+    publish("charge", 1, group="failed")
+    helper.transport.settle(Settlement.dead(helper.claim(), reason, "KeyError"))
+    skipped, *_ = halt_order(helper)
+    helper.queue.skip("order", skipped)
+
+    [redrive] = re.findall(r"`python \S+ group_queues (redrive.+?)`", run_cli("doctor").stdout)
+
+    assert run_cli(*shlex.split(redrive)).code == 0
+    assert [letter.message.id for letter in helper.queue.dead_letters().letters] == [skipped]
 
 
 def pause_group(helper: QueueHelper) -> None:

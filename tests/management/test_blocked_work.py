@@ -10,6 +10,7 @@ import pytest
 
 from groupqueue import Outgoing, get_queue, publish, publish_many
 from groupqueue.core.calls import Settlement
+from groupqueue.core.inspection.stored_messages import get_expiry_ms
 from groupqueue.exceptions import ServerUnavailable
 from groupqueue.management import blocked_work
 from groupqueue.management.blocked_work import MAX_LISTED, BlockedWorkReporter, Notice, QueueWatcher
@@ -50,6 +51,17 @@ def test_controls_are_reported_again_only_when_more_waits(harness: WorkerHarness
     harness.publish("fail", "g")
     assert get_subcommands(watcher.read()) == ["start", "resume"]
     assert watcher.read() == []
+
+
+def test_retry_is_not_advised_for_an_expired_step(
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    publish("charge", 1, group="order", expires_in=3600)
+    helper.transport.settle(Settlement.halt(helper.claim(), "max_attempts", "KeyError"))
+    assert get_subcommands(QueueWatcher("default").read()) == ["retry"]
+
+    monkeypatch.setattr(blocked_work, "get_expiry_ms", lambda view: get_expiry_ms(view) - 7_200_000)
+    assert get_subcommands(QueueWatcher("default").read()) == ["explain"]
 
 
 def test_many_groups_are_counted(harness: WorkerHarness) -> None:

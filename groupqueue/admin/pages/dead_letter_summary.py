@@ -14,7 +14,7 @@ from groupqueue.admin.components import Column, Row, Table, numeric
 from groupqueue.admin.error_redaction import should_redact
 from groupqueue.admin.filter_params import KIND_PARAMS
 from groupqueue.admin.formatting import Cell
-from groupqueue.admin.pages.dead_letters import redrive_button, select_entries
+from groupqueue.admin.pages.dead_letters import redrive_button, select_entries, warn_about_skipped
 from groupqueue.admin.pagination import get_start, paginate
 from groupqueue.admin.request_state import PageContext
 from groupqueue.core.inspection.dead_letter_errors import (
@@ -151,6 +151,11 @@ def _row(kind: DeadLetterKind, summary: DeadLetterSummary, context: PageContext)
         if summary.has_gap and kind.followers:
             text = _("Later steps that weren't scanned stay dead letters until you redrive them.")
             redrive = replace(redrive, confirmation=f"{redrive.confirmation} {text}")
+        if warning := warn_about_skipped(letters, len(letters)):
+            samples.append(
+                Cell(_("including skipped messages, which Redrive also runs"), link=link)
+            )
+            redrive = replace(redrive, warnings=[*redrive.warnings, warning])
         description = _("Redrive these dead letters: %s") % header.text
         buttons.append(replace(redrive, description=description))
     return Row(header, cells, buttons, samples=samples)

@@ -98,6 +98,8 @@ def get_blocks(context: PageContext) -> list[Block]:
         if scan.total > MAX_CHECKED and any(letter.reason == "group" for letter in scan.letters):
             text = _("If a step's failure was deleted, it runs anyway, and the next page says so.")
             redrive = replace(redrive, confirmation=f"{redrive.confirmation} {text}")
+        if not selection.reason and (warning := warn_about_skipped(scan.letters, count)):
+            redrive = replace(redrive, warnings=[*redrive.warnings, warning])
         is_safe = not params or scan.total <= MAX_CHECKED  # No step remains, or the action checks.
         drop = drop_button(wanted, count, scan.letters, steps, context, skips_caveat=is_safe)
         buttons = [redrive, drop]
@@ -309,6 +311,16 @@ def redrive_button(
         is_safe=not orphans,
     )
     return with_warning(button, describe_orphans(orphans))
+
+
+def warn_about_skipped(examples: Sequence[DeadLetter], total: int | None) -> str:
+    """Say so if a redrive of `total` dead letters may run some that an operator has skipped."""
+    if len(examples) == total and all(letter.reason != "skipped" for letter in examples):
+        return ""
+    return _(
+        "“Redrive” also runs any messages that an operator has skipped. To leave them out,"
+        " filter Dead letters by reason."
+    )
 
 
 def drop_button(

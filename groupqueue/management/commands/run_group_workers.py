@@ -65,7 +65,8 @@ class Command(BaseCommand):
             "--concurrency",
             type=_count,
             default=1,
-            help="Number of messages that each process handles concurrently (default: 1).",
+            help="Number of messages that each process handles concurrently (default: 1). Above 1,"
+            " tasks and handlers must be thread-safe.",
         )
         parser.add_argument(
             "--batch",

@@ -29,7 +29,7 @@ from groupqueue.outbox.old_snapshots import find_old_snapshot
 from groupqueue.queues import Queue
 from groupqueue.reports.problems import Problem, Severity, find_problems
 from groupqueue.reports.problems.wording import expand_commands
-from groupqueue.transport.connections import shares_default_cache
+from groupqueue.transport.connections import SHARED_CACHE_HINT, shares_default_cache
 from groupqueue.transport.diagnostics import doctor
 from groupqueue.transport.diagnostics.preflight import CHECK_IDS, Finding
 from groupqueue.transport.diagnostics.tls_mismatch import get_scheme_hint
@@ -141,7 +141,7 @@ def _check_servers(queue: str) -> Iterator[Finding | Problem]:
 def _check_cache(queue: str) -> Iterator[Problem]:
     if shares_default_cache(queue) and not conf.is_silenced("W005"):
         text = "the queue shares its Redis database with the 'default' cache"
-        hint = "cache.clear() deletes the queue's data too. Use a separate database for the queue."
+        hint = f"cache.clear() deletes the queue's data too. {SHARED_CACHE_HINT}"
         yield Problem("shared-cache", "notice", text, hint)
 
 

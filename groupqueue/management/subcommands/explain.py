@@ -13,9 +13,11 @@ from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.conf import get_config
 from groupqueue.core import json_output
 from groupqueue.core.display_names import TASK_TOPICS, abbreviate_ungrouped
+from groupqueue.core.generated_groups import has_steps
 from groupqueue.core.identifiers import normalize_id
 from groupqueue.core.inspection.explanations import Explanation, is_halted_by_later_message
 from groupqueue.core.inspection.inactive_message_finder import Query
+from groupqueue.core.inspection.snapshot import GroupView
 from groupqueue.core.inspection.stored_messages import MessagePage, StoredMessage
 from groupqueue.core.inspection.totals import read_totals
 from groupqueue.core.text_formatting import printable
@@ -28,6 +30,7 @@ from groupqueue.queues import PartialQueue, Queue
 from groupqueue.queues.base import MAX_PAGE_SIZE
 from groupqueue.reports.inactive_messages import RelatedMessages, find_related
 from groupqueue.reports.message_details import find_message
+from groupqueue.reports.message_details.base import has_expired
 from groupqueue.reports.other_queues import get_other_queues
 
 MAX_LISTED = 10
@@ -238,10 +241,13 @@ def _advise(queue: PartialQueue, explanation: Explanation, page: MessagePage) ->
 def _advise_on_group(queue: str, explanation: Explanation, page: MessagePage) -> Iterator[str]:
     view = explanation.group
     if view.held_since and view.state != "halted":
-        text = "Resume the group:"
+        text = "If all of its messages should run, resume the group"
         if view.halted:
-            text = "Resume the group, which also retries its halted messages:"
-        yield from _suggest(text, queue, "resume", view.group)
+            text += ", which also retries the halted ones"
+        if has_expired(view) and _is_ordered(view):
+            yield from _advise_on_expired(queue, view)
+            text = "Or resume the group without that step"
+        yield from _suggest(f"{text}:", queue, "resume", view.group)
     elif explanation.halted_id:
         yield from _advise_on_halt(queue, explanation, page)
     elif not view.paused_topic:
@@ -254,17 +260,36 @@ def _advise_on_group(queue: str, explanation: Explanation, page: MessagePage) ->
 def _advise_on_halt(queue: str, explanation: Explanation, page: MessagePage) -> Iterator[str]:
     view = explanation.group
     noun = "task" if view.topic in TASK_TOPICS else "message"
-    if is_halted_by_later_message(view):
-        yield from _suggest("Fix the cause, then retry the group:", queue, "retry", view.group)
-        return
+    first = _find_first(explanation, page)
     failed = f"{noun}s" if view.halted > 1 else noun
-    yield from _suggest(
-        f"Fix the cause, then retry the failed {failed}:", queue, "retry", view.group
-    )
+    target = "the group" if is_halted_by_later_message(view) else f"the failed {failed}"
+    if has_expired(view) and _is_ordered(view):
+        yield from _advise_on_expired(queue, view)
+    else:
+        if first and has_expired(first):
+            yield f"{identifier(first.name)} has expired, so a retry drops it instead."
+        yield from _suggest(f"Fix the cause, then retry {target}:", queue, "retry", view.group)
+    if is_halted_by_later_message(view):
+        return
     text = f"Or skip {'the first' if view.halted > 1 else 'it'}, which moves it to the dead letters"
     if len(page.messages) > 1 and not view.width:
         text += f" and lets {identifier(page.messages[1].name) or 'the next message'} run"
     yield from _suggest(f"{text}:", queue, "skip", view.group, explanation.halted_id)
+
+
+def _is_ordered(view: GroupView) -> bool:
+    return has_steps(view.group, view.head_id) and not (view.width or view.started)
+
+
+def _advise_on_expired(queue: str, view: GroupView) -> Iterator[str]:
+    yield (
+        "The first step has expired. A retry or a resume drops it, and later steps run without it."
+    )
+    text = "To run it, fix any cause of failure, save the steps' arguments, and purge the group:"
+    yield from _suggest(text, queue, f"peek --payloads --limit={MAX_PAGE_SIZE}", view.group)
+    yield f"  {format_command_line(queue, 'purge', view.group)}"
+    resume = "" if view.state == "halted" else ", and resume the group"
+    yield f"Then enqueue those steps again{resume}. A step with a dedup_key needs a new key."
 
 
 def _advise_on_wait(queue: str, explanation: Explanation) -> Iterator[str]:

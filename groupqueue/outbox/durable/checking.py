@@ -195,8 +195,9 @@ class Checker:
         using = self._rows.using
         log.error(
             "Workers that use another Redis server or PREFIX also relay queue %r from database"
-            " %r, so messages are handled twice. Give sites that share a database different"
-            " queue names, or stop the workers that have outdated settings",
+            " %r, so messages are handled twice. Stop any workers that have outdated settings. If"
+            " two sites share the database, move one to a queue with another name. Once its old"
+            " queue is empty, remove that from its GROUPQUEUE",
             queue,
             using,
             extra={"action": "relays_conflict", "queue": queue, "database": using},

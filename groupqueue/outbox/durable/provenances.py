@@ -178,7 +178,8 @@ def describe_problem(rows: KeptRows) -> str:
     return (
         f"database {rows.using!r} has messages of queue {rows.config.name!r} that were published"
         " with another database and another Redis, so their groups are waiting. Run `manage.py"
-        f" {discard}` if it is a copy, or `manage.py {adopt}` if it replaces the original"
+        f" {discard}` if it is a copy, or `manage.py {adopt}` if it replaces the original."
+        " Adopting runs those messages, even if the original has already done so"
     )
 
 

@@ -12,7 +12,7 @@ import redis
 
 from groupqueue import conf
 from groupqueue.exceptions import ServerRefused
-from groupqueue.transport.connections import new_transport
+from groupqueue.transport.connections import MOVING_HINT, new_transport
 from groupqueue.transport.diagnostics.acl import acl_rule, denied_commands, required_commands
 from groupqueue.transport.driver.cluster_routing import format_address
 from groupqueue.transport.error_translation import (
@@ -37,6 +37,12 @@ CHECK_IDS = {
     "snapshots-only": "W104",
     "no-answer": "W004",
 }
+
+_APPEND_ONLY_HINT = (
+    "Run CONFIG SET appendonly yes, and wait until INFO persistence shows 0 for both"
+    " aof_rewrite_in_progress and aof_rewrite_scheduled. Then add the setting to the server's"
+    " configuration. If you only edit the configuration, the server restarts empty."
+)
 
 Info = Mapping[str, object]
 # Maps each INFO field to its label and the requirement that it is used to check.
@@ -219,7 +225,7 @@ def _check_version(info: Info) -> Finding | None:
         "old-server",
         "error",
         f"the server is {name} {text}; groupqueue needs {name} {required} or newer",
-        "Upgrade the server, or point CONNECTION at a newer one.",
+        f"Upgrade the server. {MOVING_HINT}",
     )
 
 
@@ -237,8 +243,9 @@ def _check_eviction(info: Info) -> Finding | None:
         "eviction",
         "error",
         f"maxmemory-policy is {policy}: when memory runs out, {consequence}",
-        "Set maxmemory-policy to noeviction, or use a dedicated server for the queue. ElastiCache"
-        " defaults to volatile-lru; change it in a custom parameter group.",
+        "Set maxmemory-policy to noeviction. ElastiCache defaults to volatile-lru; change it in a"
+        " custom parameter group. If a cache needs eviction, move the cache to another server."
+        f" {MOVING_HINT}",
     )
 
 
@@ -250,9 +257,9 @@ def _check_persistence(info: Info) -> Finding | None:
         "warning",
         "the append-only file is disabled: a server crash loses all changes since the last "
         "snapshot, or all data if snapshots are disabled too",
-        "Set appendonly to yes. With appendfsync set to everysec, a crash then loses at most one"
-        " second of writes. Or set the queue's OUTBOX and DURABLE to True, so that lost messages"
-        " are restored from the database. If you rely on a replica with automatic failover or on"
+        f"{_APPEND_ONLY_HINT} With appendfsync set to everysec, a crash loses at most one second"
+        " of writes. Or set the queue's OUTBOX and DURABLE to True, so that new messages can be"
+        " restored from the database. If you rely on a replica with automatic failover or on"
         " your provider's own durability option, as on ElastiCache, add groupqueue.W101 to"
         " SILENCED_SYSTEM_CHECKS.",
     )
@@ -267,17 +274,12 @@ def _check_snapshots(client: redis.Redis, info: Info) -> Finding | None:
         takes_snapshots = info.get("rdb_saves") or info.get("rdb_last_load_keys_loaded")
     if not takes_snapshots:
         return None
-    hint = "Set appendonly to yes."
-    # A primary that restarts empty also empties its replicas. Any queue may share this server.
-    is_all_durable = all(conf.get_config(name).durable for name in conf.configured_queues())
-    if is_all_durable and info.get("connected_slaves") == 0 and info.get("role") == "master":
-        hint += ' Or, if nothing else needs the data, set save "" and delete the snapshot file.'
     return Finding(
         "snapshots-only",
         "warning",
         "the server takes snapshots but has no append-only file: a restart from a snapshot repeats"
         " finished messages, and undoes cancel, reschedule, purge and resume",
-        hint,
+        _APPEND_ONLY_HINT,
     )
 
 

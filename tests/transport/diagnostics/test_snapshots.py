@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -65,25 +66,29 @@ def test_saved_snapshot_is_reported_if_config_is_denied(client: redis.Redis) -> 
     assert get_ids() == ["snapshots-only"]
 
 
-@pytest.mark.parametrize("obstacle", ["plain queue", "replica"])
-def test_disabling_snapshots_is_only_suggested_if_nothing_depends_on_them(
-    settings: Any, server: Server, client: redis.Redis, tmp_path: Path, obstacle: str
+@pytest.mark.parametrize("is_durable", [True, False], ids=["W104", "W101"])
+def test_advised_command_keeps_the_data_through_a_restart(
+    settings: Any, tmp_path: Path, *, is_durable: bool
 ) -> None:
-    def is_suggested() -> bool:
-        [finding] = preflight.check_queue("default")
-        return 'save ""' in finding.hint
-
-    assert is_suggested()
-
-    if obstacle == "plain queue":
-        settings.GROUPQUEUE = {**settings.GROUPQUEUE, "mail": {"CONNECTION": server.url}}
-        assert not is_suggested()
-        return
-    replica = start_server(server.kind, tmp_path / "replica")
+    kind, directory = available_kinds()[0], tmp_path / "primary"
+    server = start_server(kind, directory, extra_args=["--appendonly", "no", "--save", "3600 1"])
+    options = {"CONNECTION": server.url, "OUTBOX": is_durable, "DURABLE": is_durable}
+    settings.GROUPQUEUE = {"default": options}
     try:
-        with redis.Redis.from_url(replica.url) as replica_client:
-            replica_client.replicaof("127.0.0.1", str(server.port))
-        wait_until(lambda: client.info()["connected_slaves"], "the replica")
-        assert not is_suggested()
+        [finding] = preflight.check_queue("default")
+        [command] = re.findall(r"CONFIG SET [\w ]+", finding.hint)
+        fields = re.findall(r"aof_\w+", finding.hint)
+        with redis.Redis.from_url(server.url) as client:
+            client.set("halted", 10)
+            client.save()
+            client.execute_command(*command.split())
+            wait_until(lambda: not any(map(client.info().__getitem__, fields)), "the rewrite")
     finally:
-        replica.kill()
+        server.kill()
+
+    server = start_server(kind, directory)  # Its configuration has appendonly.
+    try:
+        with redis.Redis.from_url(server.url) as client:
+            assert client.get("halted") == b"10"
+    finally:
+        server.kill()

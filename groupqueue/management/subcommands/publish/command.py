@@ -393,7 +393,9 @@ def _rejected_output(summary: FileSummary, input_format: InputFormat, hints: lis
             [
                 *lines,
                 *hints,
-                "Nothing was published. Use --skip-refused to publish the valid lines.",
+                "Nothing was published. Correct the file, and repeat the command. --skip-refused"
+                " publishes only the valid lines, so the others go last in their groups if you"
+                " publish them later.",
             ]
         ),
         exit_code=EXIT_NOT_DONE,
@@ -499,7 +501,10 @@ def _add_arguments(parser: CommandParser) -> None:
         "--dry-run", action="store_true", help="Validate the payloads without publishing them."
     )
     parser.add_argument(
-        "--skip-refused", action="store_true", help="Skip invalid lines and publish the rest."
+        "--skip-refused",
+        action="store_true",
+        help="Skip invalid lines and publish the rest. If you publish those lines later, they go"
+        " last in their groups.",
     )
     parser.add_argument(
         "--run",

@@ -85,8 +85,13 @@ def _check_paused(evidence: Evidence) -> Iterator[Problem]:
         if evidence.seconds_since(late.view.held_since) > limit
     ]
     for late in groups[:MAX_LISTED]:
-        hint = _("Run %s to deliver its messages.")
-        hint %= format_command(evidence.config.name, "resume", late.view.group)
+        hint = _(
+            "The pause may keep a step from running, or from running again, so check the group with"
+            " %(explain)s. If all of its messages should run, run %(resume)s."
+        ) % {
+            "explain": format_command(evidence.config.name, "explain", late.view.group),
+            "resume": format_command(evidence.config.name, "resume", late.view.group),
+        }
         yield _report_group("group-paused", late, _("is paused"), hint)
 
 
@@ -164,8 +169,9 @@ def _advise_on_wait(evidence: Evidence, *, is_expected: bool) -> str:
     if due_tiers and max(due_tiers) < evidence.config.default_priority:
         return _("The backlog of low-priority work isn't shrinking. Add workers, or publish less.")
     return _(
-        "If this is a batch that can wait, set concurrency on its task or give it a priority below"
-        " DEFAULT_PRIORITY. Otherwise, run %s to look for slow calls, or add workers."
+        "If this is a batch that can wait, give its task a negative priority, or set concurrency"
+        " if it has no group. For published messages, use a priority below DEFAULT_PRIORITY. If it"
+        " can't wait, run %s to look for slow calls, or add workers."
     ) % format_command(evidence.config.name, "workers")
 
 
@@ -190,12 +196,15 @@ def _check_backlogs(evidence: Evidence) -> Iterator[Problem]:
 
 def _advise_on_backlog(evidence: Evidence, late: LateGroup) -> str:
     if lateness.is_waiting_for_slot(late):
-        return _("It is at its concurrency limit. Raise the limit, or make its calls faster.")
+        return _(
+            "It is at its concurrency limit. Make its calls faster, or raise the limit if more of"
+            " them can safely run at once."
+        )
     if lateness.is_paced_by_rate_limit(evidence, late):
         return _("It is at a rate limit. Raise the limit, or publish less.")
     hint = _(
-        "Make its handler faster, spread its messages over more groups, or add workers if all are"
-        " busy."
+        "Make its handler faster, or add workers if all are busy. If order matters, let the group"
+        " empty before you spread its messages over more groups, or new ones will overtake them."
     )
     if late.view.last_error or lateness.is_group_growing(evidence, late):
         return hint
@@ -204,15 +213,18 @@ def _advise_on_backlog(evidence: Evidence, late: LateGroup) -> str:
         return hint + " " + _("If the messages can wait, raise MAX_LATENESS.")
     # A group keeps its priority until it is empty, whatever its new messages ask for.
     command = format_command(evidence.config.name, "set-tier", late.view.group, str(lower_tier))
-    alternative = _("If the messages can wait, run %s and give new ones a lower priority too.")
+    alternative = _(
+        "If the messages can wait, run %s and give new ones a lower priority too (for a task, a"
+        " negative one)."
+    )
     return hint + " " + alternative % command
 
 
 def _check_stalled(evidence: Evidence) -> Iterator[Problem]:
     groups = [late for late in evidence.groups if lateness.is_stalled(evidence, late)]
     hint = _(
-        "Long calls are using all of its concurrency. If they are stuck, restart their workers."
-        " If they need the time, give the task its own timeout."
+        "Long calls are using all of its concurrency. If they need the time, give the task its own"
+        " timeout. If they are stuck, restart their workers, which runs them again."
     )
     for late in groups[:MAX_LISTED]:
         yield _report_group("group-stalled", late, _("makes no progress"), hint)

@@ -7,7 +7,9 @@ from collections.abc import Iterator
 
 from django.utils.translation import gettext as _
 
+from groupqueue.common.manage_command import quote_argument
 from groupqueue.core.inspection.lateness import FailingMessage
+from groupqueue.reports.effects import warn_about_expired
 from groupqueue.reports.problems import failing
 from groupqueue.reports.problems.base import MAX_LISTED, Problem, warn_if
 from groupqueue.reports.problems.evidence import Evidence
@@ -80,8 +82,8 @@ def _check_halted(evidence: Evidence) -> Iterator[Problem]:
 
 def _advise_on_halted(evidence: Evidence) -> str:
     queue = evidence.config.name
-    listed = (view.group for view in evidence.snapshot.held if view.state == "halted")
-    group = next(listed, "GROUP")  # Thousands of paused groups can hide the halted ones.
+    halted = [view for view in evidence.snapshot.held if view.state == "halted"]
+    group = halted[0].group if halted else "GROUP"  # Thousands of paused groups can hide them.
     commands = {
         "explain": format_command(queue, "explain", group),
         "retry": format_command(queue, "retry", group),
@@ -90,21 +92,23 @@ def _advise_on_halted(evidence: Evidence) -> str:
     }
     hint = _(
         "Run %(errors)s to see why they halted. Fix the cause, then retry one with %(retry)s or all"
-        " with %(resume)s, or skip their failed messages."
+        " with %(resume)s. If you skip a failed message, its group continues without it."
     )
     if evidence.snapshot.halted == 1:
         hint = _(
-            "Run %(explain)s to see why. Fix the cause and run %(retry)s, or skip the failed"
-            " message."
+            "Run %(explain)s to see why. Fix the cause and run %(retry)s. If you skip the failed"
+            " message, its group continues without it."
         )
-    return hint % commands
+    expired = warn_about_expired(halted).replace("`", "'")  # Backticks mark a command.
+    return f"{expired} {hint % commands}".lstrip()
 
 
 def _check_unhandled(evidence: Evidence) -> Iterator[Problem]:
     for topic in evidence.snapshot.unhandled:
         hint = _(
             "Start a worker that has a handler for this topic. The groups will then resume"
-            " automatically. If the topic is misspelled, delete its messages with %s."
+            " automatically. If the topic is misspelled, delete its messages with %s, but their"
+            " groups then continue without them."
         ) % format_command(evidence.config.name, "cancel-topic", topic.topic)
         level = warn_if(evidence.seconds_since(topic.since) > evidence.config.grace_seconds)
         text = describe_unhandled(topic)
@@ -126,8 +130,16 @@ def _check_dead_letters(evidence: Evidence) -> Iterator[Problem]:
             "name": format_group(latest.group, latest.message.name, latest.message.id),
             "time": format_seconds(evidence.seconds_since(latest.died_at)),
         }
-    hint = _("Run %s to see why they failed, then redrive or drop them.")
-    hint %= format_command(evidence.config.name, "dead")
+    reasons = (letter.reason for letter in evidence.dead_letters if letter.reason != "group")
+    reason = quote_argument(next(reasons, "max_attempts"))
+    hint = _(
+        "Run %(dead)s to see why they failed. Fix the cause, then redrive them by reason, as in"
+        " %(redrive)s, or drop them. Without --reason, a redrive also runs the messages that an"
+        " operator has skipped."
+    ) % {
+        "dead": format_command(evidence.config.name, "dead"),
+        "redrive": format_command(evidence.config.name, f"redrive --reason={reason}"),
+    }
     yield Problem("dead-letters", warn_if(recent), text, hint, "dead")
 
 
@@ -162,8 +174,9 @@ def _check_blocked(evidence: Evidence, messages: list[FailingMessage]) -> Iterat
             "count": format_count(message.blocked_messages),
         }
         hint = _(
-            "Run %(explain)s to see why. Fix the cause and run %(retry)s, or skip the message. If"
-            " such a wait is normal, set retry_for on the task or handler."
+            "Run %(explain)s to see why. Fix the cause and run %(retry)s. If you skip the message,"
+            " its group continues without it. If such a wait is normal, set retry_for on the task"
+            " or handler."
         ) % {
             "explain": format_command(queue, "explain", message.group),
             "retry": format_command(queue, "retry", message.group),

@@ -70,7 +70,11 @@ def check_missing(
             # Only a sample is checked, so the count is a minimum unless every row is missing.
             number = format_count(count, is_exact=count == status.rows)
             text %= {"database": format_name(status.using), "count": number}
-            hint = _("Don't publish them again.") + " " + sending_hint
+            hint = _(
+                "Don't publish them again. If you have just changed CONNECTION, first check that it"
+                " names the right server, because a restore runs halted steps again."
+            )
+            hint += " " + sending_hint
             yield Problem("restore-pending", "warning", text, hint, "workers")
 
 
@@ -117,7 +121,10 @@ def _check_kept_rows(
             "database '%(database)s' has messages that were published with another database and"
             " another Redis, so their groups are waiting"
         )
-        hint = _("If it is a copy, run %(discard)s. If it replaces the original, run %(adopt)s.")
+        hint = _(
+            "If it is a copy, run %(discard)s. If it replaces the original, run %(adopt)s, which"
+            " runs those messages, even if the original has already done so."
+        )
         yield Problem("rows-inherited", "error", text % fields, hint % commands)
     if status.has_conflict:
         text = _(
@@ -125,15 +132,16 @@ def _check_kept_rows(
             " '%(database)s'"
         )
         hint = _(
-            "Messages are handled twice. Give sites that share a database different queue names,"
-            " or stop the workers that have outdated settings."
+            "Messages are handled twice. Stop any workers that have outdated settings. If two sites"
+            " share the database, move one to a queue with another name. Once its old queue is"
+            " empty, remove that from its GROUPQUEUE, because workers relay every queue there."
         )
         yield Problem("relays-conflict", "error", text % fields, hint)
     if not status.is_durable:
         text = _("DURABLE is off, but database '%(database)s' has kept rows: %(count)s")
         hint = _(
             "They are still restored after a loss, but newer messages can overtake them. Turn the"
-            " setting on, wait for them to finish, or run %(discard)s."
+            " setting on, or wait for them to finish. After %(discard)s, they can't be restored."
         )
         yield Problem("durable-off", "warning", text % fields, hint % commands)
     if status.rows and not status.has_relay:

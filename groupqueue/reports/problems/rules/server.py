@@ -48,7 +48,10 @@ def check_server(evidence: Evidence, *, is_restored: bool) -> Iterator[Problem]:
 def _report_memory(memory: Memory) -> Problem:
     if memory.has_eviction_policy:
         text = _("%s of maxmemory is used; at 100%%, Redis evicts keys, including the queue's")
-        hint = _("Increase maxmemory, or give the queue its own server with the noeviction policy.")
+        hint = _(
+            "Increase maxmemory, and set maxmemory-policy to noeviction. If a cache needs eviction,"
+            " move the cache to another server, not the queue."
+        )
     else:
         text = _("%s of maxmemory is used; publishing will fail at 100%%")
         hint = _(

@@ -46,7 +46,8 @@ def _check_first_attempts(evidence: Evidence) -> Iterator[Problem]:
         "first attempts of '%s' fail slowly and fill the workers' threads, so other work waits"
     )
     hint = _(
-        "Shorten its client's timeout, raise --concurrency, or run %s until its service is back."
+        "Shorten its client's timeout, run %s until its service is back, or raise --processes. Only"
+        " raise --concurrency if your tasks are thread-safe."
     ) % format_command(evidence.config.name, "pause-topic", name)
     yield Problem("slow-failures", "notice", text % format_name(name), hint, "workers")
 

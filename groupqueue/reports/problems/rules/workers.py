@@ -71,7 +71,10 @@ def _check_long_calls(evidence: Evidence) -> Iterator[Problem]:
             "time": format_seconds(call.seconds),
             "group": format_group(group_by_call[call]),
         }
-        hint = _("If the handler is stuck, restart worker %s and set a handler timeout.")
+        hint = _(
+            "If the handler is stuck, set a handler timeout and restart worker %s, which runs the"
+            " call again."
+        )
         hint %= printable(call.worker_id)
         yield Problem("long-running", "warning", text, hint, "workers", {"worker": call.worker_id})
 
