@@ -1,5 +1,7 @@
 """Run the guides' short recipes that need a real worker."""
 
+import re
+
 import django
 import pytest
 import redis
@@ -43,6 +45,72 @@ AdminEmailHandler.send_mail = lambda *args, **kwargs: print("mailed admins")
 def fail():
     raise ValueError
 """
+RENAME_QUEUE = """# mysite/settings.py, at the end
+GROUPQUEUE = {"shop": GROUPQUEUE["default"]}
+TASKS["default"]["OPTIONS"]["TASK_OPTIONS"] = {"*": {"queue_name": "shop"}}
+"""
+GREETING_TASKS = """# shop/tasks.py
+from groupqueue.tasks import task
+
+@task
+def greet(name):
+    print("mailed", name)
+
+@task
+async def agreet(name):
+    print("mailed", name)
+"""
+CATCHING_TASK = """# shop/tasks.py
+import asyncio, contextlib, contextvars, threading
+from groupqueue import Retry
+from groupqueue.tasks import task
+
+barrier = asyncio.Barrier(20)
+has_polled = contextvars.ContextVar("has_polled", default=False)
+start = threading.Thread.start
+
+def report_start(thread):
+    if has_polled.get():
+        print("started a thread")
+    start(thread)
+
+threading.Thread.start = report_start
+
+@task
+async def poll():
+    await barrier.wait()
+    with contextlib.suppress(Exception):
+        raise Retry(60)
+    has_polled.set(True)
+    print("polled")
+"""
+FILE_CACHE = """
+CACHES = {"default": {"BACKEND": "django.core.cache.backends.filebased.FileBasedCache"}}
+CACHES["default"]["LOCATION"] = BASE_DIR / "cache"
+"""
+LOCKING_TASK = """# shop/tasks.py
+import os, signal, threading
+from django.core.cache import cache
+from groupqueue.tasks import task
+
+@task(takes_context=True)
+def import_feed(context):
+    key, call_id, timeout = "feed", context.task_result.id, 3600
+    if not ({condition}):
+        return "skipped"
+    try:
+        if cache.add("is_first", True, None):
+            print("duplicate was", import_feed.apply().return_value)
+            {interrupt}
+            threading.Event().wait(300)
+        print("imported")
+    finally:
+        cache.delete(key)
+"""
+INTERRUPTIONS = {
+    "deploy": 'os.kill(int(os.environ["MAILING_SUPERVISOR"]), signal.SIGTERM)',
+    "crash": "os.kill(os.getpid(), signal.SIGKILL)",
+}
 
 
 @pytest.fixture
@@ -110,3 +178,41 @@ def test_only_one_process_listens_for_debugpy(shop: Project):
     shop.environment["DEBUGPY"] = "1"
 
     assert shop.run(WORKER).count("listening on 5678") == 1
+
+
+def test_site_without_a_default_queue_passes_the_checks(shop: Project):
+    install(shop, Block("python", RENAME_QUEUE), Block("python", GREETING_TASKS))
+    shop.shell("from shop.tasks import *; greet.enqueue('a'); agreet.enqueue('b')")
+
+    shop.run("django-admin check --fail-level WARNING")
+    assert sorted(get_recipients(shop.run(WORKER))) == ["a", "b"]
+
+
+def test_ignored_exceptions_of_async_calls_start_one_thread(shop: Project):
+    install(shop, Block("python", CATCHING_TASK))
+    shop.shell("from shop.tasks import *; [poll.enqueue() for _ in range(20)]")
+
+    output = shop.run(f"{WORKER} --concurrency 20", with_stderr=True)
+
+    assert output.count("polled") == 20
+    assert output.count("[task_exception_ignored]") == 1
+    assert output.count("started a thread") == 1
+
+
+@pytest.mark.parametrize("interruption", ["deploy", "crash"])
+@pytest.mark.parametrize("accepts_own_id", [True, False])
+def test_interrupted_task_passes_its_own_lock(
+    shop: Project, interruption: str, *, accepts_own_id: bool
+):
+    guide = (DOCS / "how-to/migrate-from-celery.md").read_text()
+    [condition] = re.findall(r"`(cache\.add\([^`]+ or [^`]+)`", guide)
+    if not accepts_own_id:
+        condition = condition.partition(" or ")[0]
+    tasks = LOCKING_TASK.format(condition=condition, interrupt=INTERRUPTIONS[interruption])
+    install(shop, Block("python", SETTINGS + FILE_CACHE), Block("python", tasks))
+    shop.shell("from shop.tasks import *; import_feed.enqueue()")
+
+    output = shop.run(f"{WORKER} --shutdown-timeout 0.1") + shop.run(WORKER)
+
+    assert output.count("imported") == int(accepts_own_id)
+    assert output.count("duplicate was skipped") == 1
