@@ -30,10 +30,15 @@ class Savepoints:
 
     Unlike `atomic()`, this only rolls back if a transaction is broken. Any other exception leaves
     the writes in place, as it does in a worker.
+
+    With autocommit off, a savepoint can begin a transaction. `only_at_risk` prevents that, by
+    leaving out the connections on which a failed statement would undo no earlier work.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, only_at_risk: bool = False) -> None:
         self._connections = find_transactions()
+        if only_at_risk:
+            self._connections = list(filter(_is_at_risk, self._connections))
         self._earlier_states = {
             connection.alias: (connection.autocommit, len(connection.atomic_blocks))
             for connection in connections.all(initialized_only=True)
@@ -130,6 +135,13 @@ def unlogged(connection: BaseDatabaseWrapper) -> Iterator[None]:
         yield
     finally:
         connection.queries_log = queries_log
+
+
+def _is_at_risk(connection: BaseDatabaseWrapper) -> bool:
+    if connection.in_atomic_block:
+        return True
+    is_postgresql = connection.vendor == "postgresql"
+    return is_postgresql and connection.connection.info.transaction_status != _POSTGRESQL_IDLE
 
 
 @contextlib.contextmanager

@@ -83,7 +83,8 @@ def warn_about_order(
     if first_queue != queue and not group.isdigit() and not _is_silenced("W021"):
         log_once(
             "%s was enqueued on queue %r, in a group that %s uses on queue %r. They don't wait"
-            " for each other, even if one fails. Use one queue for all the steps of a group",
+            " for each other, even if one fails. Use one queue for all the steps of a group,"
+            " and let the waiting ones finish before you deploy that",
             name,
             queue,
             first_name,
@@ -146,7 +147,8 @@ def warn_about_shared_keys(
             continue
         log_once(
             "%s was dropped because another %s has used its dedup_key. Later steps run without it."
-            " Include the name of the %s in the key",
+            " Include the name of the %s in the key. Old and new keys don't match, so a duplicate"
+            " of a call from before that deploy can run",
             _read_name(queue, envelopes[index]),
             owner,
             owner,
@@ -162,7 +164,7 @@ def claim_ignored_warning(name: str) -> bool:
 def warn_about_ignored_exceptions(name: str, class_names: set[str]) -> None:
     """Warn that a call has succeeded although it created a Retry, Snooze or Reject."""
     # A failing log handler must neither repeat the call nor break its caller's transaction.
-    with contextlib.suppress(Exception), Savepoints():
+    with contextlib.suppress(Exception), Savepoints(only_at_risk=True):
         _log(
             "%s created %s, but caught it or didn't raise it, so the call counted as a success"
             " and its group continues. Raise the exception, and let it leave the function: put"

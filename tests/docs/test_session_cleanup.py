@@ -158,6 +158,33 @@ from shop.tasks import plain
 get = plain.get_backend().get_result
 print(json.dumps([(get(first).status, get(second).return_value) for first, second in {ids}]))
 """
+IGNORING_TASKS = """# shop/tasks.py, at the end
+@task
+def commit_and_ignore():
+    transaction.commit()
+    Retry()
+
+@task
+def ignore():
+    Retry()
+"""
+MANUAL_TRANSACTIONS = """
+import logging
+from shop.tasks import *
+
+transaction.set_autocommit(False)
+commit_and_ignore.apply()
+transaction.set_autocommit(True)  # This fails inside a transaction.
+
+handler = logging.Handler()
+handler.emit = lambda record: query("SELECT 1 / 0")
+logging.getLogger("groupqueue").addHandler(handler)
+transaction.set_autocommit(False)
+Item.objects.create(number=17)
+ignore.apply()
+transaction.commit()
+print(Item.objects.filter(number=17).count())
+"""
 IN_PLACE = """
 from django.db import close_old_connections
 from groupqueue.database.connection_reuse import set_conn_max_age
@@ -226,6 +253,15 @@ def test_session_ends_only_after_a_rejected_statement(
 @pytest.mark.parametrize("kind", ["sqlite", *on_postgresql("other pool")])
 def test_other_sessions_are_kept(project: Project, database: Database) -> None:
     assert run_cases(project, [("plain", "orm")]) == [["FAILED", True]]
+
+
+@pytest.mark.parametrize("kind", on_postgresql("psycopg"))
+def test_warning_neither_begins_nor_breaks_a_manual_transaction(
+    project: Project, database: Database
+) -> None:
+    project.write(Block("python", IGNORING_TASKS))
+
+    assert project.shell(MANUAL_TRANSACTIONS).split() == ["1"]
 
 
 @pytest.mark.parametrize("kind", on_postgresql("psycopg"))
