@@ -59,9 +59,9 @@ def _get_hints() -> dict[str, str]:
     return {
         "halted": _("Open Errors to see why. Once it's fixed, choose “Retry one” or “Resume all”."),
         "dead-letters": _(
-            "Errors counts them by cause. Once that's fixed, filter Dead letters by reason, and"
-            " choose “Redrive”. Without that filter, a redrive also runs the messages that an"
-            " operator has skipped."
+            "Errors counts them by cause. Once that's fixed, choose “Redrive”, unless the row"
+            " includes messages that an operator has skipped, which would run too. To leave those"
+            " out, redrive one reason at a time on Dead letters, ending with “group”."
         ),
         "topic-failing": _(
             "Its page shows why. If a service is down, pausing it there keeps the messages"
@@ -77,8 +77,8 @@ def _get_hints() -> dict[str, str]:
             " continues without it. If such a wait is normal, set retry_for on the task or handler."
         ),
         "group-paused": _(
-            "The pause may keep a step from running, or from running again, so check the group's"
-            " page. If all of its messages should run, choose “Resume” there."
+            "The pause may protect the group, for example so that a failed step doesn't run again."
+            " Check its page. If all of its messages should run, choose “Resume” there."
         ),
         "timed-out": _("The group's page shows where it hung. Fix that, or raise its timeout."),
         "schedule-failed": _("Fix the cause, then choose “Redrive” or “Delete” on its page."),

@@ -11,6 +11,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 _DELAY_NOTE = "A group's later steps don't wait for a delayed one."
 _EXPIRY_NOTE = "It is in seconds, not milliseconds. A group continues without a step that expires."
+_ON_ERROR_NOTE = "A task's on_error replaces any in TASK_OPTIONS, so repeat those entries."
 
 # Options of Celery, RQ, Huey, Dramatiq and groupqueue's other functions: their names, the options
 # that can replace them, and advice for a function that has none of those.
@@ -34,7 +35,7 @@ _EQUIVALENTS = (
         "throws",
         "",
         "set on_error on the handler or task. {SoldOut: 'halt'} stops the group. {SoldOut: 'fail'}"
-        " ends the call without an alert, and lets the group's later steps run",
+        f" ends the call without an alert, and lets the group's later steps run. {_ON_ERROR_NOTE}",
     ),
     (
         "time_limit job_timeout timeout",
@@ -114,8 +115,11 @@ _EQUIVALENTS = (
 _NOTES = {
     "max_attempts": "It counts the first attempt too.",
     "backoff": "It takes the initial and maximum delay, in seconds.",
-    "on_error": "It maps exception classes to policies; by default, every exception is retried.",
-    "timeout": "It is in seconds. A call that times out runs again, even with max_attempts=1.",
+    "on_error": (
+        "It maps exception classes to policies; by default, every exception is retried."
+        f" {_ON_ERROR_NOTE}"
+    ),
+    "timeout": "It is in seconds. By default, a timeout is retried, even with max_attempts=1.",
     "result_retention": "It is in seconds, and 0 stores no result.",
     "run_after": f"It takes a datetime. {_DELAY_NOTE}",
     "delay": _DELAY_NOTE,

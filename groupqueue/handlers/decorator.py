@@ -232,8 +232,9 @@ def _parse_batching(
     seconds = validators.seconds(describe("window"), window)
     if not coalesce and (batch or 1) < 2:
         raise HandlerError(
-            f"{describe('window')}: window={window!r} requires a batch of at least 2, or"
-            " coalesce=True, which discards all but a group's newest message"
+            f"{describe('window')}: window={window!r} requires coalesce=True or a batch of at"
+            " least 2. To handle each message by itself, remove window. With batch, the handler"
+            " receives a list. coalesce discards all but a group's newest message"
         )
     return round(seconds * 1000)
 

@@ -196,25 +196,30 @@ class QueueWatcher:
         if view.state == "paused":
             text = f"{group} is paused{_format_note(view.held_reason)}."
             text += _format_waiting(view.depth, noun)
-            return Notice(text, "To resume it:", self._format_command("resume", view.group))
+            advice = "If all of its messages should run, resume it:"
+            return self._advise(view, now, text, advice, "resume")
 
         # The rest of a concurrent group doesn't wait for a message that has failed.
         is_alone = view.is_started or view.group == view.head_id
-        subcommand = "retry"
         if view.state == "halted":
             age = format_duration((now - (view.held_since or now)).total_seconds())
             text = f"{name} failed {age} ago{error}"
             text = f"{text} and is halted." if is_alone else f"{group} is halted: {text}."
             advice = "Fix the cause, then retry it:"
-            if get_expiry_ms(view) <= now.timestamp() * 1000:
-                advice = "It has expired, so a retry would drop it. To see what to do:"
-                subcommand = "explain"
         else:
             delay = format_duration(((view.due_at or now) - now).total_seconds())
             text = f"{name} failed{error} and will be retried in {delay}."
             text = text if is_alone else f"{group} is retrying: {text}"
             advice = "To retry it now:"
         text += _format_waiting(_count_waiting(view), f"later {noun}")
+        return self._advise(view, now, text, advice, "retry")
+
+    def _advise(
+        self, view: GroupView, now: datetime.datetime, text: str, advice: str, subcommand: str
+    ) -> Notice:
+        if view.held_since and get_expiry_ms(view) <= now.timestamp() * 1000:
+            advice = f"Its first step has expired, so a {subcommand} drops it. To see what to do:"
+            subcommand = "explain"
         return Notice(text, advice, self._format_command(subcommand, view.group))
 
     def _describe_others(

@@ -189,7 +189,7 @@ def _check_queues(steps: Sequence[_Step]) -> Iterator[checks.CheckMessage]:
             f" wait for each other, even if one fails: {'; '.join(places)}",
             hint="Give them the same queue_name, also in TASK_OPTIONS. A step can then enqueue a"
             " task without that group on the other queue. If they are independent, rename one"
-            " group.",
+            " group. Let waiting calls finish first, because new ones won't wait for them.",
             id=f"{TAG}.W021",
         )
 
@@ -218,7 +218,7 @@ def _describe_shared_key(steps: Sequence[_Step]) -> checks.CheckMessage:
         " has used a key, another's call with that key never runs, and its group continues"
         " without it",
         hint=f"Start each key with its task's name{example}. Old and new keys don't match, so a"
-        " duplicate can run during that deploy.",
+        " duplicate of a call from before that deploy can run.",
         id=f"{TAG}.W022",
     )
 

@@ -118,7 +118,7 @@ def validate_coalescing(where: str, options: Mapping[str, Any], *, is_merged: bo
     if is_merged and window is not None and not coalesce:
         raise InvalidTask(
             f"{where}: window={window!r} requires coalesce=True. To run every call, remove window."
-            " In a group, coalesce only runs the newest waiting call, whatever its arguments"
+            " In a group, coalesce runs only the newest waiting call, whatever its arguments"
         )
     if coalesce and any(options.get(name) is not None for name in CONCURRENCY_OPTIONS):
         raise InvalidTask(

@@ -195,7 +195,7 @@ class AttemptLines:
     def _on_dead(self, **fields: Any) -> None:
         group = fields["group"]
         command = format_command_line(fields["queue"], f"redrive --group={quote_argument(group)}")
-        advice = "Moved to the dead letters. To run the group's dead letters, even skipped ones:"
+        advice = "Moved to the dead letters. To rerun the group's dead letters (skipped ones too):"
         if group == fields["message_id"]:
             advice = "Moved to the dead letters. Fix the cause, then run it again:"
         elif fields["reason"] == "group":  # The line of the group's failed message has the command.

@@ -112,12 +112,11 @@ def test_advice_on_an_expired_step_runs_no_later_step(
     assert "expired" not in run_cli("explain", "order").stdout + run_cli("doctor").stdout
     monkeypatch.setattr(details, "time", SimpleNamespace(time=lambda: time.time() + 7200))
 
-    peek, purge, last_resort = get_commands("order")
+    purge, last_resort = get_commands("order")
 
     assert "has expired" in run_cli("explain", "order").stdout
-    assert ("have expired" in run_cli("doctor").stdout) == (state == "halted")
+    assert "group_queues retry" not in run_cli("doctor").stdout
     assert last_resort[0] == {"halted": "skip", "paused": "resume"}[state]
-    assert "ship" in run_cli(*peek).stdout
     assert run_cli(*purge, "--yes").code == 0
     assert not helper.queue.peek("order").messages
 
@@ -135,16 +134,18 @@ def test_expired_message_without_later_steps_is_not_purged(
     assert [command[0] for command in get_commands(group)] == ["retry", "skip"]
 
 
-@pytest.mark.parametrize("reason", ["max_attempts", "-it's $HOME"])
-def test_advised_redrive_leaves_skipped_messages(helper: QueueHelper, reason: str) -> None:
-    publish("charge", 1, group="failed")
-    helper.transport.settle(Settlement.dead(helper.claim(), reason, "KeyError"))
+def test_advised_redrives_leave_only_skipped_messages(helper: QueueHelper) -> None:
+    handler("pay", max_attempts=1, on_exhausted="dead_letter_group")(lambda delivery: 1 / 0)
+    for topic in ("pay", "ship"):
+        publish(topic, 1, group="failed")
+    run_until_empty(raise_errors=False)
     skipped, *_ = halt_order(helper)
     helper.queue.skip("order", skipped)
 
-    [redrive] = re.findall(r"`python \S+ group_queues (redrive.+?)`", run_cli("doctor").stdout)
+    for reason in re.findall(r"--reason\s+(\w+)", run_cli("doctor").stdout):
+        assert run_cli("redrive", "--reason", reason).code == 0
 
-    assert run_cli(*shlex.split(redrive)).code == 0
+    assert [message.topic for message in helper.queue.peek("failed").messages] == ["pay", "ship"]
     assert [letter.message.id for letter in helper.queue.dead_letters().letters] == [skipped]
 
 

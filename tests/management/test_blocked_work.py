@@ -53,12 +53,16 @@ def test_controls_are_reported_again_only_when_more_waits(harness: WorkerHarness
     assert watcher.read() == []
 
 
-def test_retry_is_not_advised_for_an_expired_step(
-    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("action", ["retry", "resume"])
+def test_action_is_not_advised_if_it_drops_an_expired_step(
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch, action: str
 ) -> None:
     publish("charge", 1, group="order", expires_in=3600)
-    helper.transport.settle(Settlement.halt(helper.claim(), "max_attempts", "KeyError"))
-    assert get_subcommands(QueueWatcher("default").read()) == ["retry"]
+    if action == "retry":
+        helper.transport.settle(Settlement.halt(helper.claim(), "max_attempts", "KeyError"))
+    else:
+        helper.queue.pause("order")
+    assert get_subcommands(QueueWatcher("default").read()) == [action]
 
     monkeypatch.setattr(blocked_work, "get_expiry_ms", lambda view: get_expiry_ms(view) - 7_200_000)
     assert get_subcommands(QueueWatcher("default").read()) == ["explain"]

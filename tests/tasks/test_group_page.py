@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import datetime
+import time
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -10,6 +12,7 @@ from django.test import Client
 
 from groupqueue import Outgoing, get_queue, publish, publish_many
 from groupqueue.core.calls import Settlement
+from groupqueue.reports.message_details import base as details
 from groupqueue.tasks import redact_arguments
 from groupqueue.testing import run_until_empty
 from groupqueue.transport.connections import get_transport
@@ -247,3 +250,16 @@ def test_each_started_step_of_a_concurrent_group_has_its_own_state(admin_client:
         ("note 2", "waiting", ""),
         ("note 3", "waiting", ""),
     ]
+
+
+def test_headline_does_not_advise_retrying_an_expired_step(
+    jobs: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    jobs.charge.using(expires_in=3600).enqueue("visa")
+    run_until_empty(raise_errors=False)
+    client = sign_in("view_groupqueue")
+    assert "then retry it" in open_group(client).notices[0]
+
+    monkeypatch.setattr(details, "time", SimpleNamespace(time=lambda: time.time() + 7200))
+
+    assert "a retry drops it" in open_group(client).notices[0]

@@ -319,7 +319,7 @@ def warn_about_skipped(examples: Sequence[DeadLetter], total: int | None) -> str
         return ""
     return _(
         "“Redrive” also runs any messages that an operator has skipped. To leave them out,"
-        " filter Dead letters by reason."
+        " redrive one reason at a time on Dead letters, ending with “group” for any later steps."
     )
 
 

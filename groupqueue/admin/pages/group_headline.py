@@ -23,6 +23,7 @@ from groupqueue.core.inspection.explanations import (
 )
 from groupqueue.core.text_formatting import printable
 from groupqueue.reports.group_story import Step, StepState, Story
+from groupqueue.reports.message_details.base import has_expired
 
 MAX_CALL_LENGTH = 48
 
@@ -83,6 +84,8 @@ def _describe_halt(story: Story, call: str, context: PageContext) -> Notice:
         return Notice(text=text, details=[cause, advice], style="error")
     text = _("%s failed, so this group is halted.") % call
     advice = _("Fix the cause, then retry it.")
+    if has_expired(view):
+        advice = _("It has expired, so a retry drops it, and any later steps run without it.")
     details = [" ".join([*_describe_later_steps(story, context), advice])]
     return Notice(text=text, details=details, style="error")
 

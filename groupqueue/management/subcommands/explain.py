@@ -271,7 +271,8 @@ def _advise_on_halt(queue: str, explanation: Explanation, page: MessagePage) -> 
         yield from _suggest(f"Fix the cause, then retry {target}:", queue, "retry", view.group)
     if is_halted_by_later_message(view):
         return
-    text = f"Or skip {'the first' if view.halted > 1 else 'it'}, which moves it to the dead letters"
+    skipped = "the first" if view.halted > 1 else f"the {noun}"
+    text = f"Or skip {skipped}, which moves it to the dead letters"
     if len(page.messages) > 1 and not view.width:
         text += f" and lets {identifier(page.messages[1].name) or 'the next message'} run"
     yield from _suggest(f"{text}:", queue, "skip", view.group, explanation.halted_id)
@@ -282,14 +283,14 @@ def _is_ordered(view: GroupView) -> bool:
 
 
 def _advise_on_expired(queue: str, view: GroupView) -> Iterator[str]:
-    yield (
-        "The first step has expired. A retry or a resume drops it, and later steps run without it."
+    yield "The first step has expired. A retry or a resume drops it, and the later steps run."
+    text = (
+        "If you can enqueue all of the group's steps again, fix any fault, cancel those that are"
+        " scheduled for later, and delete the rest:"
     )
-    text = "To run it, fix any cause of failure, save the steps' arguments, and purge the group:"
-    yield from _suggest(text, queue, f"peek --payloads --limit={MAX_PAGE_SIZE}", view.group)
-    yield f"  {format_command_line(queue, 'purge', view.group)}"
+    yield from _suggest(text, queue, "purge", view.group)
     resume = "" if view.state == "halted" else ", and resume the group"
-    yield f"Then enqueue those steps again{resume}. A step with a dedup_key needs a new key."
+    yield f"Then enqueue them again{resume}. A step with a dedup_key needs a new key."
 
 
 def _advise_on_wait(queue: str, explanation: Explanation) -> Iterator[str]:

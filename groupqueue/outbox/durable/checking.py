@@ -196,8 +196,9 @@ class Checker:
         log.error(
             "Workers that use another Redis server or PREFIX also relay queue %r from database"
             " %r, so messages are handled twice. Stop any workers that have outdated settings. If"
-            " two sites share the database, move one to a queue with another name. Once its old"
-            " queue is empty, remove that from its GROUPQUEUE",
+            " two sites share the database, stop one's workers, and rename its queue, so that the"
+            " old name is no longer in its GROUPQUEUE. The other site's workers then run its"
+            " unfinished calls, so they need its code",
             queue,
             using,
             extra={"action": "relays_conflict", "queue": queue, "database": using},

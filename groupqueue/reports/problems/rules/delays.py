@@ -86,8 +86,8 @@ def _check_paused(evidence: Evidence) -> Iterator[Problem]:
     ]
     for late in groups[:MAX_LISTED]:
         hint = _(
-            "The pause may keep a step from running, or from running again, so check the group with"
-            " %(explain)s. If all of its messages should run, run %(resume)s."
+            "The pause may protect the group, for example so that a failed step doesn't run again."
+            " Check it with %(explain)s. If all of its messages should run, run %(resume)s."
         ) % {
             "explain": format_command(evidence.config.name, "explain", late.view.group),
             "resume": format_command(evidence.config.name, "resume", late.view.group),

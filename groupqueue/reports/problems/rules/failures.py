@@ -7,9 +7,8 @@ from collections.abc import Iterator
 
 from django.utils.translation import gettext as _
 
-from groupqueue.common.manage_command import quote_argument
 from groupqueue.core.inspection.lateness import FailingMessage
-from groupqueue.reports.effects import warn_about_expired
+from groupqueue.reports.message_details.base import has_expired
 from groupqueue.reports.problems import failing
 from groupqueue.reports.problems.base import MAX_LISTED, Problem, warn_if
 from groupqueue.reports.problems.evidence import Evidence
@@ -70,6 +69,7 @@ def check_shared_keys(evidence: Evidence) -> Iterator[Problem]:
     hint = _(
         "Their groups continued without them. To see which tasks or topics, search the logs for"
         " “has used its dedup_key”. Give each task and group its own keys, and enqueue them again."
+        " They then run after their groups' later steps."
     )
     yield Problem("key-shared", "warning", text % format_count(evidence.collision_count), hint)
 
@@ -83,7 +83,8 @@ def _check_halted(evidence: Evidence) -> Iterator[Problem]:
 def _advise_on_halted(evidence: Evidence) -> str:
     queue = evidence.config.name
     halted = [view for view in evidence.snapshot.held if view.state == "halted"]
-    group = halted[0].group if halted else "GROUP"  # Thousands of paused groups can hide them.
+    listed = (view.group for view in halted if not has_expired(view))
+    group = next(listed, "GROUP")  # Thousands of paused groups can hide the halted ones.
     commands = {
         "explain": format_command(queue, "explain", group),
         "retry": format_command(queue, "retry", group),
@@ -99,8 +100,14 @@ def _advise_on_halted(evidence: Evidence) -> str:
             "Run %(explain)s to see why. Fix the cause and run %(retry)s. If you skip the failed"
             " message, its group continues without it."
         )
-    expired = warn_about_expired(halted).replace("`", "'")  # Backticks mark a command.
-    return f"{expired} {hint % commands}".lstrip()
+    expired = next(filter(has_expired, halted), None)
+    if expired is None:
+        return hint % commands
+    warning = _(
+        "A retry or a resume drops a failed step that has expired, and any later steps run without"
+        " it. First run %s, which shows such a step and what to do."
+    ) % format_command(queue, "explain", expired.group)
+    return warning if evidence.snapshot.halted == 1 else f"{warning} {hint % commands}"
 
 
 def _check_unhandled(evidence: Evidence) -> Iterator[Problem]:
@@ -130,16 +137,11 @@ def _check_dead_letters(evidence: Evidence) -> Iterator[Problem]:
             "name": format_group(latest.group, latest.message.name, latest.message.id),
             "time": format_seconds(evidence.seconds_since(latest.died_at)),
         }
-    reasons = (letter.reason for letter in evidence.dead_letters if letter.reason != "group")
-    reason = quote_argument(next(reasons, "max_attempts"))
     hint = _(
-        "Run %(dead)s to see why they failed. Fix the cause, then redrive them by reason, as in"
-        " %(redrive)s, or drop them. Without --reason, a redrive also runs the messages that an"
-        " operator has skipped."
-    ) % {
-        "dead": format_command(evidence.config.name, "dead"),
-        "redrive": format_command(evidence.config.name, f"redrive --reason={reason}"),
-    }
+        "Run %s to see why they failed, and fix the cause. Then redrive them with their reason, as"
+        " in --reason max_attempts, and any later steps with --reason group. Without --reason, a"
+        " redrive also runs the messages that an operator has skipped."
+    ) % format_command(evidence.config.name, "dead")
     yield Problem("dead-letters", warn_if(recent), text, hint, "dead")
 
 

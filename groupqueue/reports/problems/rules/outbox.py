@@ -133,8 +133,9 @@ def _check_kept_rows(
         )
         hint = _(
             "Messages are handled twice. Stop any workers that have outdated settings. If two sites"
-            " share the database, move one to a queue with another name. Once its old queue is"
-            " empty, remove that from its GROUPQUEUE, because workers relay every queue there."
+            " share the database, stop one's workers, and rename its queue, so that the old name"
+            " is no longer in its GROUPQUEUE. The other site's workers then run its unfinished"
+            " calls, so they need its code."
         )
         yield Problem("relays-conflict", "error", text % fields, hint)
     if not status.is_durable:
