@@ -11,7 +11,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 _DELAY_NOTE = "A group's later steps don't wait for a delayed one."
 _EXPIRY_NOTE = "It is in seconds, not milliseconds. A group continues without a step that expires."
-_ON_ERROR_NOTE = "A task's on_error replaces any in TASK_OPTIONS, so repeat those entries."
+_ON_ERROR_NOTE = "A task's on_error replaces a pattern's in TASK_OPTIONS, so repeat its entries."
 
 # Options of Celery, RQ, Huey, Dramatiq and groupqueue's other functions: their names, the options
 # that can replace them, and advice for a function that has none of those.
