@@ -195,10 +195,10 @@ class Checker:
         using = self._rows.using
         log.error(
             "Workers that use another Redis server or PREFIX also relay queue %r from database"
-            " %r, so messages are handled twice. Stop any workers that have outdated settings. If"
-            " two sites share the database, stop one's workers, and rename its queue, so that the"
-            " old name is no longer in its GROUPQUEUE. The other site's workers then run its"
-            " unfinished calls, so they need its code",
+            " %r, so messages are handled twice. Stop any workers that have outdated settings."
+            " Sites that share a database need different queue names: stop one site's workers, and"
+            " rename its queue, so that the old name is no longer in its GROUPQUEUE. The other"
+            " site's workers then run its unfinished calls, so they need its code",
             queue,
             using,
             extra={"action": "relays_conflict", "queue": queue, "database": using},

@@ -39,9 +39,9 @@ CHECK_IDS = {
 }
 
 _APPEND_ONLY_HINT = (
-    "Run CONFIG SET appendonly yes, and wait until INFO persistence shows 0 for both"
-    " aof_rewrite_in_progress and aof_rewrite_scheduled. Then add the setting to the server's"
-    " configuration. If you only edit the configuration, the server restarts empty."
+    "Set appendonly to yes on the running server, with CONFIG SET appendonly yes. Wait until INFO"
+    " persistence shows 0 for both aof_rewrite_in_progress and aof_rewrite_scheduled, and then add"
+    " the setting to its configuration. If you only edit the configuration, it restarts empty."
 )
 
 Info = Mapping[str, object]

@@ -132,10 +132,10 @@ def _check_kept_rows(
             " '%(database)s'"
         )
         hint = _(
-            "Messages are handled twice. Stop any workers that have outdated settings. If two sites"
-            " share the database, stop one's workers, and rename its queue, so that the old name"
-            " is no longer in its GROUPQUEUE. The other site's workers then run its unfinished"
-            " calls, so they need its code."
+            "Messages are handled twice. Stop any workers that have outdated settings. Sites that"
+            " share a database need different queue names: stop one site's workers, and rename its"
+            " queue, so that the old name is no longer in its GROUPQUEUE. The other site's workers"
+            " then run its unfinished calls, so they need its code."
         )
         yield Problem("relays-conflict", "error", text % fields, hint)
     if not status.is_durable:
