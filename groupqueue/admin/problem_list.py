@@ -59,9 +59,8 @@ def _get_hints() -> dict[str, str]:
     return {
         "halted": _("Open Errors to see why. Once it's fixed, choose “Retry one” or “Resume all”."),
         "dead-letters": _(
-            "Errors counts them by cause. Once that's fixed, choose “Redrive”, unless the row"
-            " includes messages that an operator has skipped, which would run too. To leave those"
-            " out, redrive one reason at a time on Dead letters, ending with “group”."
+            "Errors counts them by cause. Once that's fixed, choose “Redrive”. That also runs any"
+            " messages that an operator has skipped, so its dialog says how to filter those out."
         ),
         "topic-failing": _(
             "Its page shows why. If a service is down, pausing it there keeps the messages"

@@ -115,6 +115,7 @@ def test_advice_on_an_expired_step_runs_no_later_step(
     purge, last_resort = get_commands("order")
 
     assert "has expired" in run_cli("explain", "order").stdout
+    assert "retry" not in run_cli("explain", "order").stdout.splitlines()[0]
     assert "group_queues retry" not in run_cli("doctor").stdout
     assert last_resort[0] == {"halted": "skip", "paused": "resume"}[state]
     assert run_cli(*purge, "--yes").code == 0

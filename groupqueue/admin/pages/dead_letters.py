@@ -319,7 +319,8 @@ def warn_about_skipped(examples: Sequence[DeadLetter], total: int | None) -> str
         return ""
     return _(
         "“Redrive” also runs any messages that an operator has skipped. To leave them out,"
-        " redrive one reason at a time on Dead letters, ending with “group” for any later steps."
+        " redrive one reason at a time on Dead letters, ending with “group” (an earlier message"
+        " failed). A group's steps that failed for different reasons can then run out of order."
     )
 
 

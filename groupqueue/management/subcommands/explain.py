@@ -137,6 +137,8 @@ def _describe_state(queue: str, explanation: Explanation) -> str:
     if view.state == "halted":
         code = view.held_reason
         reason = reason.replace(f"({code})", f"({output.reason_label(code)})")
+        if has_expired(view):
+            reason = reason.replace("; retry or skip it", ", and has expired")
     if reason.startswith(_PREDICATES):
         return f"{subject} is {reason}."
     states = {"halted": "halted", "leased": "running", "unhandled": "blocked", "empty": "empty"}
@@ -285,12 +287,12 @@ def _is_ordered(view: GroupView) -> bool:
 def _advise_on_expired(queue: str, view: GroupView) -> Iterator[str]:
     yield "The first step has expired. A retry or a resume drops it, and the later steps run."
     text = (
-        "If you can enqueue all of the group's steps again, fix any fault, cancel those that are"
-        " scheduled for later, and delete the rest:"
+        "If you can enqueue all of the group's steps again, fix any fault, and run the cancel"
+        " subcommand for each step that is scheduled for later. Then delete the rest:"
     )
     yield from _suggest(text, queue, "purge", view.group)
     resume = "" if view.state == "halted" else ", and resume the group"
-    yield f"Then enqueue them again{resume}. A step with a dedup_key needs a new key."
+    yield f"Finally, enqueue them all again{resume}. A step with a dedup_key needs a new key."
 
 
 def _advise_on_wait(queue: str, explanation: Explanation) -> Iterator[str]:

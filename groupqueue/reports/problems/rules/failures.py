@@ -138,9 +138,10 @@ def _check_dead_letters(evidence: Evidence) -> Iterator[Problem]:
             "time": format_seconds(evidence.seconds_since(latest.died_at)),
         }
     hint = _(
-        "Run %s to see why they failed, and fix the cause. Then redrive them with their reason, as"
-        " in --reason max_attempts, and any later steps with --reason group. Without --reason, a"
-        " redrive also runs the messages that an operator has skipped."
+        "Run %s to see why they failed, and fix the cause. A redrive also runs any messages that an"
+        " operator has skipped. To leave those out, redrive by reason, as in --reason max_attempts,"
+        " and end with --reason group for later steps. A group's steps that failed for different"
+        " reasons can then run out of order."
     ) % format_command(evidence.config.name, "dead")
     yield Problem("dead-letters", warn_if(recent), text, hint, "dead")
 
