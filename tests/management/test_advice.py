@@ -15,8 +15,10 @@ from groupqueue import handler, publish, registry
 from groupqueue.core import calls
 from groupqueue.core.calls import Settlement
 from groupqueue.core.inspection import message_counts
+from groupqueue.core.inspection.stored_messages import get_expiry_ms
 from groupqueue.management.subcommands import stats
 from groupqueue.reports.message_details import base as details
+from groupqueue.reports.problems.rules import failures
 from groupqueue.testing import run_until_empty
 from tests.management.conftest import QueueHelper, run_cli, type_input
 
@@ -111,6 +113,7 @@ def test_advice_on_an_expired_step_runs_no_later_step(
         helper.queue.pause("order")
     assert "expired" not in run_cli("explain", "order").stdout + run_cli("doctor").stdout
     monkeypatch.setattr(details, "time", SimpleNamespace(time=lambda: time.time() + 7200))
+    monkeypatch.setattr(failures, "get_expiry_ms", lambda view: get_expiry_ms(view) - 7_200_000)
 
     purge, last_resort = get_commands("order")
 

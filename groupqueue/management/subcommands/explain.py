@@ -265,15 +265,16 @@ def _advise_on_halt(queue: str, explanation: Explanation, page: MessagePage) -> 
     first = _find_first(explanation, page)
     failed = f"{noun}s" if view.halted > 1 else noun
     target = "the group" if is_halted_by_later_message(view) else f"the failed {failed}"
+    skipped = "the first" if view.halted > 1 else "it"
     if has_expired(view) and _is_ordered(view):
         yield from _advise_on_expired(queue, view)
+        skipped = "the expired step"
     else:
         if first and has_expired(first):
             yield f"{identifier(first.name)} has expired, so a retry drops it instead."
         yield from _suggest(f"Fix the cause, then retry {target}:", queue, "retry", view.group)
     if is_halted_by_later_message(view):
         return
-    skipped = "the first" if view.halted > 1 else f"the {noun}"
     text = f"Or skip {skipped}, which moves it to the dead letters"
     if len(page.messages) > 1 and not view.width:
         text += f" and lets {identifier(page.messages[1].name) or 'the next message'} run"

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from django.utils.translation import gettext as _
 
 from groupqueue.core.inspection.lateness import FailingMessage
-from groupqueue.reports.message_details.base import has_expired
+from groupqueue.core.inspection.stored_messages import get_expiry_ms
 from groupqueue.reports.problems import failing
 from groupqueue.reports.problems.base import MAX_LISTED, Problem, warn_if
 from groupqueue.reports.problems.evidence import Evidence
@@ -83,7 +83,8 @@ def _check_halted(evidence: Evidence) -> Iterator[Problem]:
 def _advise_on_halted(evidence: Evidence) -> str:
     queue = evidence.config.name
     halted = [view for view in evidence.snapshot.held if view.state == "halted"]
-    listed = (view.group for view in halted if not has_expired(view))
+    now_ms = evidence.snapshot.taken_at.timestamp() * 1000
+    listed = (view.group for view in halted if get_expiry_ms(view) > now_ms)
     group = next(listed, "GROUP")  # Thousands of paused groups can hide the halted ones.
     commands = {
         "explain": format_command(queue, "explain", group),
@@ -100,7 +101,7 @@ def _advise_on_halted(evidence: Evidence) -> str:
             "Run %(explain)s to see why. Fix the cause and run %(retry)s. If you skip the failed"
             " message, its group continues without it."
         )
-    expired = next(filter(has_expired, halted), None)
+    expired = next((view for view in halted if get_expiry_ms(view) <= now_ms), None)
     if expired is None:
         return hint % commands
     warning = _(
