@@ -216,7 +216,7 @@ class GroupEffects:
         explain = partial(calls.inspection.explain, group=group, decode=_decode_state)
         self._state = self._queue.run(self._queue.shards.run_for_group(group, explain))
         view = self._state.view
-        self._is_ordered = has_steps(group, view.head_id) and not (view.width or view.started)
+        self._is_ordered = is_ordered(view)
         self._first: tuple[StoredMessage, ...] = ()
         if self._is_ordered and view.depth:
             self._first = self._queue.peek(group, limit=2).messages
@@ -359,6 +359,11 @@ class GroupEffects:
         if state.is_paused and not ends_pause:
             return "paused"
         return "stopped" if state.is_stopped else ""
+
+
+def is_ordered(view: GroupView) -> bool:
+    """Return whether a group's messages are steps that wait for each other."""
+    return has_steps(view.group, view.head_id) and not (view.width or view.started)
 
 
 def read_removal(queue: Queue, details: MessageDetails, *, is_exact: bool = True) -> Effect:

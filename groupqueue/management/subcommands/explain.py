@@ -13,7 +13,6 @@ from groupqueue.common.time_formats import format_duration, format_time
 from groupqueue.conf import get_config
 from groupqueue.core import json_output
 from groupqueue.core.display_names import TASK_TOPICS, abbreviate_ungrouped
-from groupqueue.core.generated_groups import has_steps
 from groupqueue.core.identifiers import normalize_id
 from groupqueue.core.inspection.explanations import Explanation, is_halted_by_later_message
 from groupqueue.core.inspection.inactive_message_finder import Query
@@ -28,6 +27,7 @@ from groupqueue.management.output import EMPTY_VALUE, excerpt, identifier
 from groupqueue.management.tables import MAX_LOOKUP_CALLS, NAME_COLUMN, format_related
 from groupqueue.queues import PartialQueue, Queue
 from groupqueue.queues.base import MAX_PAGE_SIZE
+from groupqueue.reports.effects import is_ordered
 from groupqueue.reports.inactive_messages import RelatedMessages, find_related
 from groupqueue.reports.message_details import find_message
 from groupqueue.reports.message_details.base import has_expired
@@ -246,7 +246,7 @@ def _advise_on_group(queue: str, explanation: Explanation, page: MessagePage) ->
         text = "If all of its messages should run, resume the group"
         if view.halted:
             text += ", which also retries the halted ones"
-        if has_expired(view) and _is_ordered(view):
+        if has_expired(view) and is_ordered(view):
             yield from _advise_on_expired(queue, view)
             text = "Or resume the group without that step"
         yield from _suggest(f"{text}:", queue, "resume", view.group)
@@ -266,7 +266,7 @@ def _advise_on_halt(queue: str, explanation: Explanation, page: MessagePage) -> 
     failed = f"{noun}s" if view.halted > 1 else noun
     target = "the group" if is_halted_by_later_message(view) else f"the failed {failed}"
     skipped = "the first" if view.halted > 1 else "it"
-    if has_expired(view) and _is_ordered(view):
+    if has_expired(view) and is_ordered(view):
         yield from _advise_on_expired(queue, view)
         skipped = "the expired step"
     else:
@@ -279,10 +279,6 @@ def _advise_on_halt(queue: str, explanation: Explanation, page: MessagePage) -> 
     if len(page.messages) > 1 and not view.width:
         text += f" and lets {identifier(page.messages[1].name) or 'the next message'} run"
     yield from _suggest(f"{text}:", queue, "skip", view.group, explanation.halted_id)
-
-
-def _is_ordered(view: GroupView) -> bool:
-    return has_steps(view.group, view.head_id) and not (view.width or view.started)
 
 
 def _advise_on_expired(queue: str, view: GroupView) -> Iterator[str]:
