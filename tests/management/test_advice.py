@@ -125,6 +125,20 @@ def test_advice_on_an_expired_step_runs_no_later_step(
     assert not helper.queue.peek("order").messages
 
 
+@pytest.mark.parametrize("expires_in", [None, 3600])
+def test_reason_only_advises_a_retry_that_cannot_drop_the_step(
+    helper: QueueHelper, expires_in: int | None
+) -> None:
+    publish("charge", 1, group="order", expires_in=expires_in)
+    ship = publish("ship", 1, group="order")
+    helper.transport.settle(Settlement.halt(helper.claim(), "max_attempts", "KeyError"))
+
+    for arguments in (("explain", "order", "--json"), ("message", ship)):
+        text = run_cli(*arguments).stdout
+        assert "failed permanently" in text
+        assert ("retry or skip it" in text) == (expires_in is None)
+
+
 @pytest.mark.parametrize("options", [{"group": None}, {"group": "limited", "width": 2}], ids=str)
 def test_expired_message_without_later_steps_is_not_purged(
     helper: QueueHelper, monkeypatch: pytest.MonkeyPatch, options: Any

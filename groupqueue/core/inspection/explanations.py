@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import math
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -23,6 +24,7 @@ from groupqueue.core.inspection.snapshot import (
     decode_worker,
     heartbeat_age_seconds,
 )
+from groupqueue.core.inspection.stored_messages import get_expiry_ms
 from groupqueue.core.inspection.topic_pauses import decode_pauses
 from groupqueue.core.messages import MILLISECOND, from_epoch_ms
 from groupqueue.core.shard_router import Shards
@@ -195,7 +197,9 @@ def describe_state(view: GroupView) -> str:
         return f"topic {view.paused_topic!r} has been paused"
     if view.is_quarantined and view.state == "parked":
         return "its first message is quarantined, and is waiting for an isolation process"
-    halt = f"its first message failed permanently ({view.held_reason}); retry or skip it"
+    halt = f"its first message failed permanently ({view.held_reason})"
+    if get_expiry_ms(view) == math.inf:  # A retry drops a message that has expired.
+        halt += "; retry or skip it"
     if is_halted_by_later_message(view):
         halt = "a dead letter was redriven ahead of the failed message; a retry runs both in order"
     failures = "1 failure" if view.failures == 1 else f"{view.failures} failures"

@@ -137,8 +137,6 @@ def _describe_state(queue: str, explanation: Explanation) -> str:
     if view.state == "halted":
         code = view.held_reason
         reason = reason.replace(f"({code})", f"({output.reason_label(code)})")
-        if has_expired(view):
-            reason = reason.replace("; retry or skip it", ", and has expired")
     if reason.startswith(_PREDICATES):
         return f"{subject} is {reason}."
     states = {"halted": "halted", "leased": "running", "unhandled": "blocked", "empty": "empty"}
