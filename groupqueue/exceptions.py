@@ -125,8 +125,9 @@ class DedupConflict(InvalidMessage):
         super().__init__(
             f"dedup key {dedup_key!r} was already used by message {first_id} with different content"
             " or a different group; nothing was stored. All tasks, topics and groups of a queue"
-            " share their keys, so give each its own. For an event that is repeated with changes,"
-            " see docs/how-to/publishing.md#deduplicating-messages"
+            " share their keys, so give each its own. Old and new keys don't match, so a duplicate"
+            " of an earlier message can run. For an event that is repeated with changes, see"
+            " docs/how-to/publishing.md#deduplicating-messages"
         )
         self.dedup_key = dedup_key
         self.first_id = first_id

@@ -83,8 +83,9 @@ def _get_hints() -> dict[str, str]:
         "schedule-failed": _("Fix the cause, then choose “Redrive” or “Delete” on its page."),
         "outbox-refused": _(
             "Their groups continue without them. To run them, choose “Retry” on the Outbox page"
-            " once their keys have expired, and give each task and group its own keys. If they only"
-            " repeat an event with changed content, choose “Delete”."
+            " once their keys have expired, and give each task and group its own keys. Old and new"
+            " keys don't match, so a duplicate of an earlier message can run. If the rejected ones"
+            " only repeat an event with changed content, choose “Delete”."
         ),
         # The problem's own hint can quote an error, which SHOW_ERRORS may hide.
         "expired": _(

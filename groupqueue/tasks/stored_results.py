@@ -41,7 +41,8 @@ _MESSAGE_REMOVED = (
 )
 _DISPLACED = (
     "the call was dropped because message %s, a call of another task, had the same dedup key. Start"
-    " each key with its task's name"
+    " each key with its task's name. Old and new keys don't match, so a duplicate of a call from"
+    " before that deploy can run"
 )
 
 
