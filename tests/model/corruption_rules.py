@@ -206,7 +206,7 @@ class CorruptionRules(WorkerRules):
         # Simulate the renewal that a live worker would send.
         ttl_ms = group.lease.visibility_ms if group.lease else 0
         assert self.redis.pexpire(self._key("lock:", group.key), ttl_ms)
-        self._set_score(group, self._now_ms() + ttl_ms)
+        self._set_score(group, int(self._now_ms()) + ttl_ms)  # A deadline is a whole millisecond.
 
     def _set_out_of_range_score(self, group: Group) -> None:
         self.redis.hdel(self._key("holders"), self._member(group))  # Left by an expired lease.

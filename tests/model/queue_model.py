@@ -226,7 +226,9 @@ class QueueModel(DeliveryModel):
             else:
                 self._insert_in_order(group, messages)
             if not to_tail and (failure := self.failed_groups.get(name)):
-                failure.ids[:0] = [message.id for message in messages]
+                # A message can go behind others that were redriven before it.
+                ids = {*failure.ids, *(message.id for message in messages)}
+                failure.ids = [other.id for other in self.groups[name].messages if other.id in ids]
                 if failure.head_id in failure.ids:
                     del self.failed_groups[name]
 
