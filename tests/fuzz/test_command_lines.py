@@ -72,6 +72,7 @@ REQUIRED_ARGUMENTS = {
     "rate": ["10/m"],
     "release": ["g", "--yes"],
     "reschedule": ["0" * 32],
+    "reshard": ["--to", "2", "--yes"],
     "resume": ["halted"],
     "set-tier": ["g", "3"],
     "skip": ["g", "0" * 32, "--yes"],
@@ -195,6 +196,9 @@ def test_subcommands_exit_with_documented_codes(
     for subcommand in SUBCOMMANDS if FUZZ_TIMES else SUBCOMMANDS[::3]:
         populate_queue(helper)
         codes |= fuzz_subcommand(subcommand)
+        if subcommand == "reshard":  # The audit needs the shard count that the settings name.
+            result = run(group_queues.Command, "group_queues", ["reshard", "--to", "1", "--yes"])
+            assert result.code == 0, result.err
         assert get_queue().check_integrity().faults == (), subcommand
 
     # Check that some of the generated command lines were valid.
