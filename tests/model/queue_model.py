@@ -229,7 +229,7 @@ class QueueModel(DeliveryModel):
                 # A message can go behind others that were redriven before it.
                 ids = {*failure.ids, *(message.id for message in messages)}
                 failure.ids = [other.id for other in self.groups[name].messages if other.id in ids]
-                if failure.head_id in failure.ids:
+                if any(message.id == failure.head_id for message in messages):
                     del self.failed_groups[name]
 
     def _insert_in_order(self, group: Group, messages: Sequence[Message]) -> None:
