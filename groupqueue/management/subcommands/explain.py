@@ -280,14 +280,17 @@ def _advise_on_halt(queue: str, explanation: Explanation, page: MessagePage) -> 
 
 
 def _advise_on_expired(queue: str, view: GroupView) -> Iterator[str]:
-    yield "The first step has expired. A retry or a resume drops it, and the later steps run."
+    yield "The first unfinished step has expired. A retry or a resume drops it, and later ones run."
     text = (
-        "If you can enqueue all of the group's steps again, fix any fault, and run the cancel"
+        "If you can enqueue that step and the later ones again, fix any fault, and run the cancel"
         " subcommand for each step that is scheduled for later. Then delete the rest:"
     )
     yield from _suggest(text, queue, "purge", view.group)
     resume = "" if view.state == "halted" else ", and resume the group"
-    yield f"Finally, enqueue them all again{resume}. A step with a dedup_key needs a new key."
+    yield (
+        f"Finally, enqueue those steps again in order{resume}. A step with a dedup_key needs a new"
+        " key. Leave out the steps that have finished, because they would run twice."
+    )
 
 
 def _advise_on_wait(queue: str, explanation: Explanation) -> Iterator[str]:

@@ -68,9 +68,9 @@ def check_shared_keys(evidence: Evidence) -> Iterator[Problem]:
     )
     hint = _(
         "Their groups continued without them. To see which tasks or topics, search the logs for"
-        " “has used its dedup_key”. Give each task and group its own keys, and enqueue them again."
-        " They then run after their groups' later steps. Old and new keys don't match, so a"
-        " duplicate of an earlier message can run."
+        " “has used its dedup_key”. Give each task and group its own keys, and enqueue only the"
+        " dropped messages again. They then run after their groups' later steps. Old and new keys"
+        " don't match, so a duplicate of an earlier message can run."
     )
     yield Problem("key-shared", "warning", text % format_count(evidence.collision_count), hint)
 
