@@ -82,10 +82,11 @@ def _get_hints() -> dict[str, str]:
         "timed-out": _("The group's page shows where it hung. Fix that, or raise its timeout."),
         "schedule-failed": _("Fix the cause, then choose “Redrive” or “Delete” on its page."),
         "outbox-refused": _(
-            "Their groups continue without them. To run them, choose “Retry” on the Outbox page"
-            " once their keys have expired, and give each task and group its own keys. Old and new"
-            " keys don't match, so a duplicate of an earlier message can run. If the rejected ones"
-            " only repeat an event with changed content, choose “Delete”."
+            "Their groups continue without them, so later steps run first. To run them,"
+            " choose “Retry” on the Outbox page once their keys have expired, and give each task"
+            " and group its own keys. Old and new keys don't match, so a duplicate of an earlier"
+            " message can run. If the rejected ones only repeat an event with changed content,"
+            " choose “Delete”."
         ),
         # The problem's own hint can quote an error, which SHOW_ERRORS may hide.
         "expired": _(

@@ -80,7 +80,9 @@ def _describe_halt(story: Story, call: str, context: PageContext) -> Notice:
             "name": payload_display.bare_call_cell(view.topic, view.name, context).text,
             "error": formatting.long_text(view.last_error).text,
         }
-        advice = _("Fix the cause, then retry. The steps will run in order.")
+        advice = _(
+            "Fix the cause, then retry. The steps run in order, but expired ones are dropped."
+        )
         return Notice(text=text, details=[cause, advice], style="error")
     text = _("%s failed, so this group is halted.") % call
     advice = _("Fix the cause, then retry it.")

@@ -201,7 +201,10 @@ def describe_state(view: GroupView) -> str:
     if get_expiry_ms(view) == math.inf:  # A retry drops a message that has expired.
         halt += "; retry or skip it"
     if is_halted_by_later_message(view):
-        halt = "a dead letter was redriven ahead of the failed message; a retry runs both in order"
+        halt = (
+            "a dead letter was redriven ahead of the failed message; a retry runs both in order,"
+            " but drops one that has expired"
+        )
     failures = "1 failure" if view.failures == 1 else f"{view.failures} failures"
     wait = "postponed, for example to collect a batch or because the handler raised Snooze"
     if view._awaits_turn:

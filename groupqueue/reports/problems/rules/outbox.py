@@ -47,10 +47,10 @@ def check_outbox(
     if outbox.refused:
         text = _("outbox messages rejected because of dedup key conflicts: %s")
         hint = _(
-            "Their groups continue without them. To run them, use %(retry)s once their keys have"
-            " expired, and give each task and group its own keys. Old and new keys don't match, so"
-            " a duplicate of an earlier message can run. If the rejected ones only repeat an event"
-            " with changed content, delete them with %(drop)s."
+            "Their groups continue without them, so later steps run first. To run them, use"
+            " %(retry)s once their keys have expired, and give each task and group its own keys."
+            " Old and new keys don't match, so a duplicate of an earlier message can run. If the"
+            " rejected ones only repeat an event with changed content, delete them with %(drop)s."
         ) % {
             "retry": format_command(config.name, "relay --rejected retry"),
             "drop": format_command(config.name, "relay --rejected drop"),
