@@ -6,6 +6,8 @@ import os
 import re
 import time
 import uuid
+from importlib.util import cache_from_source
+from pathlib import Path
 
 from tests.docs.project import ROOT, Project
 from tests.markdown import Block
@@ -122,6 +124,8 @@ class Site:
         path.with_suffix(".new").write_text(text)
         now = time.time()  # The file system's own clock is coarser.
         os.utime(path.with_suffix(".new"), (now, now))
+        # Python would reuse the bytecode after an edit in the same second that keeps the size.
+        Path(cache_from_source(path)).unlink(missing_ok=True)
         path.with_suffix(".new").replace(path)
 
     def append(self, name: str, text: str) -> None:
