@@ -95,12 +95,20 @@ def check_task_retry_limits(**_kwargs: Any) -> list[checks.CheckMessage]:
 
 @checks.register(TAG)
 def check_scheduled_tasks(**_kwargs: Any) -> list[checks.CheckMessage]:
-    """Check for scheduled tasks that workers can't load (W016). `enqueue()` checks the others."""
+    """Check for scheduled tasks that workers can't run (W016). `enqueue()` checks the others."""
     messages: list[checks.CheckMessage] = []
     if not may_import():
         return messages
     registry.discover()
+    queues = () if conf.get_errors() else conf.configured_queues()  # See E001.
     for schedule in find_schedules():
+        if queues and schedule.queue not in queues:
+            text = (
+                f"A schedule cannot run: {schedule.topic} uses queue {schedule.queue!r}, which is"
+                " not defined in GROUPQUEUE"
+            )
+            hint = f"Set its queue_name to one of: {', '.join(queues)}."
+            messages.append(checks.Warning(text, hint=hint, id=f"{TAG}.W016"))
         try:
             load_task(schedule.topic)
         except UnknownTask as error:

@@ -344,3 +344,12 @@ def test_long_call_has_one_line_while_it_runs(site: Site) -> None:
 
     log = worker.wait_for_logged("succeeded")
     assert re.findall(r"gated +(running|succeeded)", log) == ["running", "succeeded"]
+
+
+def test_schedule_on_an_undefined_queue_is_reported_by_check_and_at_startup(site: Site) -> None:
+    site.create()
+    site.append("shop/tasks.py", "@task(every=2, queue_name='reports')\ndef report(): ...")
+
+    for output in (site.project.run("django-admin check", with_stderr=True), site.burst().log):
+        assert output.count("W016") == 1
+        assert "shop.tasks.report uses queue 'reports'" in output
