@@ -21,7 +21,7 @@ import runpy
 import signal
 import sys
 import traceback
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 WORKER_ENV_VAR = "GROUPQUEUE_WORKER_PROCESS"
@@ -42,6 +42,7 @@ def main() -> int:
     if os.name == "posix":  # `common.system` can't be imported until the import path is known.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
     _register_fork_hook()
+    ignore_output_errors()  # The project may print while it is imported.
     command_fd = detach_stdin()
     startup_json = _read_line(command_fd)
     if not startup_json:
@@ -106,6 +107,7 @@ def work() -> int:
 
     # Register the hook again in case the project's script called exec().
     _register_fork_hook()
+    ignore_output_errors()  # The script may also have replaced a stream.
     # In a file or a pipe, the output of print() would be late, and lost if the process is killed.
     if isinstance(sys.__stdout__, io.TextIOWrapper) and not sys.__stdout__.closed:
         sys.__stdout__.reconfigure(line_buffering=True)
@@ -146,6 +148,44 @@ def detach_stdin() -> int:
     with open(os.devnull, "rb") as devnull:
         os.dup2(devnull.fileno(), 0)
     return command_fd
+
+
+def ignore_output_errors() -> None:
+    """Make a failure to write text to standard output or error lose only that text.
+
+    Otherwise, `print()` would fail a call on a full disk or a broken pipe, and the retries would
+    repeat the call's work. Log handlers and libraries refer to the streams, so they are changed in
+    place.
+    """
+    for stream in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__):
+        if isinstance(stream, io.TextIOWrapper) and "write" not in vars(stream):
+            _wrap_stream(stream)
+
+
+def _wrap_stream(stream: io.TextIOWrapper) -> None:
+    strict_write, strict_flush = stream.write, stream.flush
+
+    def write_escaped(text: str) -> None:
+        try:
+            strict_write(text)
+        except UnicodeEncodeError:  # Escape the characters, as standard error does.
+            strict_write(text.encode(stream.encoding, "backslashreplace").decode(stream.encoding))
+
+    def write(text: str, /) -> int:
+        _try_output(write_escaped, text)
+        return len(text)
+
+    vars(stream).update(write=write, flush=lambda: _try_output(strict_flush))
+
+
+def _try_output(function: Callable[..., None], *args: str) -> None:
+    try:
+        function(*args)
+    except ValueError:  # The stream is closed.
+        pass
+    except OSError as error:
+        if error.errno is None:  # It is from a signal handler, as a task's own TimeoutError is.
+            raise
 
 
 def _register_fork_hook() -> None:

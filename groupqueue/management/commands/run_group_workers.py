@@ -173,6 +173,7 @@ class Command(BaseCommand):
         if child.is_worker_process():
             sys.exit(child.work())
         handle_signals_until_exit(_exit_on_signal)
+        child.ignore_output_errors()  # If `_write` failed, the processes would inherit /dev/null.
         self._entry_point = find_entry_point(argv[1])
         super().run_from_argv(argv)
 
