@@ -125,6 +125,22 @@ def test_advice_on_an_expired_step_runs_no_later_step(
     assert not helper.queue.peek("order").messages
 
 
+def test_step_is_not_called_expired_while_it_runs(
+    helper: QueueHelper, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    publish("charge", 1, group="order", expires_in=3600)
+    publish("ship", 1, group="order")
+    lease = helper.claim()
+    helper.queue.pause("order")
+    monkeypatch.setattr(details, "time", SimpleNamespace(time=lambda: time.time() + 7200))
+
+    assert "expired" not in run_cli("explain", "order").stdout
+    assert get_commands("order") == [["resume", "order"]]
+
+    helper.transport.settle(Settlement.release(lease))
+    assert [command[0] for command in get_commands("order")] == ["purge", "resume"]
+
+
 @pytest.mark.parametrize("expires_in", [None, 3600])
 def test_reason_only_advises_a_retry_that_cannot_drop_the_step(
     helper: QueueHelper, expires_in: int | None

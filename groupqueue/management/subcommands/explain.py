@@ -244,7 +244,8 @@ def _advise_on_group(queue: str, explanation: Explanation, page: MessagePage) ->
         text = "If all of its messages should run, resume the group"
         if view.halted:
             text += ", which also retries the halted ones"
-        if has_expired(view) and is_ordered(view):
+        is_running = view.state == "leased"  # Expiry doesn't stop a step that has started.
+        if has_expired(view) and is_ordered(view) and not is_running:
             yield from _advise_on_expired(queue, view)
             text = "Or resume the group without that step"
         yield from _suggest(f"{text}:", queue, "resume", view.group)
