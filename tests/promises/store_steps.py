@@ -5,8 +5,8 @@ Like `store.py`, this script needs Redis 7.0 and runs from a checkout of that re
 
     PYTHONPATH=. python tests/promises/store_steps.py > release-6f19d62f.json
 
-The files of 72fd171e, e758c533, cc36511e, 55f51541 and b023c154 were made in the same way. Their
-`retried:/<group>` has the end of a rest.
+The files of 72fd171e, e758c533, cc36511e, 55f51541, b023c154 and f3c9f1fd were made in the same
+way. Their `retried:/<group>` has the end of a rest.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@ publishers of 6ef0ffe8 are the last that leave no sent rows pending. Those of f0
 statements with the commit, and depend on the function of migration 0006. Commit f5100a06 is the
 last release of 0.1. Commit 24ed4299 is 0.2.0, which stores the same formats, 405f494b is 0.3.0,
 fad6cfcc is 0.4.0, bed942f6 is 0.5.0, 8995a7f8 is 0.6.0, 02d12732 is 0.6.1, 9d789803 is 0.6.2,
-6f19d62f is 0.7.0, 72fd171e is 0.7.1, e758c533 is 0.7.2, cc36511e is 0.7.3, 55f51541 is 0.7.4, and
-b023c154 is 0.7.5.
+6f19d62f is 0.7.0, 72fd171e is 0.7.1, e758c533 is 0.7.2, cc36511e is 0.7.3, 55f51541 is 0.7.4,
+b023c154 is 0.7.5, and f3c9f1fd is 0.7.6.
 
 `MIXED_SECONDS=180` keeps them running together for longer. A relay only asks about ids that are
 over a minute old, so only such a run covers that.
@@ -197,7 +197,8 @@ def test_old_and_new_processes_deliver_each_message_once_and_in_order(
         pytest.param("e758c533", marks=pytest.mark.extended),
         pytest.param("cc36511e", marks=pytest.mark.extended),
         pytest.param("55f51541", marks=pytest.mark.extended),
-        "b023c154",
+        pytest.param("b023c154", marks=pytest.mark.extended),
+        "f3c9f1fd",
     ],
 )
 @requires_postgresql

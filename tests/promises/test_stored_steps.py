@@ -1,7 +1,7 @@
 """Tests for compatibility with the dedup keys, errors and waiting retries that 0.7 stores.
 
-`store_steps.py` (commits 6f19d62f, 72fd171e, e758c533, cc36511e, 55f51541 and b023c154) generated
-the data and describes each group.
+`store_steps.py` (commits 6f19d62f, 72fd171e, e758c533, cc36511e, 55f51541, b023c154 and f3c9f1fd)
+generated the data and describes each group.
 """
 
 from __future__ import annotations
@@ -29,7 +29,9 @@ from tests.tasks import shop
 QUEUES = ("default", "tasks", "jobs", "workers")
 
 
-@pytest.fixture(params=["6f19d62f", "72fd171e", "e758c533", "cc36511e", "55f51541", "b023c154"])
+@pytest.fixture(
+    params=["6f19d62f", "72fd171e", "e758c533", "cc36511e", "55f51541", "b023c154", "f3c9f1fd"]
+)
 def file(request: pytest.FixtureRequest) -> Path:
     return Path(__file__).with_name(f"release-{request.param}.json")
 
