@@ -67,7 +67,7 @@ if TYPE_CHECKING:
     def __getattr__(name: str) -> Any: ...  # The names of earlier releases.
 
 
-__version__ = "0.7.6"
+__version__ = "0.7.7"
 
 # Importing this package doesn't load Django, which makes it safe to use in a settings module.
 export_lazily(

@@ -10,7 +10,7 @@ WORKDIR /srv/mysite
 # groupqueue isn't on PyPI yet. Run `pip wheel --no-deps --wheel-dir wheels ../groupqueue`, and
 # add the wheel to requirements.txt:
 #
-#   ./wheels/groupqueue-0.7.6-py3-none-any.whl[django-tasks,cron,speed]
+#   ./wheels/groupqueue-0.7.7-py3-none-any.whl[django-tasks,cron,speed]
 COPY wheels/ wheels/
 COPY requirements.txt .
 RUN pip install --no-cache-dir --requirement requirements.txt
