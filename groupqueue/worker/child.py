@@ -14,6 +14,7 @@ that it is in a worker process and handles messages instead of supervising.
 
 from __future__ import annotations
 
+import contextlib
 import io
 import json
 import os
@@ -21,7 +22,7 @@ import runpy
 import signal
 import sys
 import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 WORKER_ENV_VAR = "GROUPQUEUE_WORKER_PROCESS"
@@ -111,6 +112,8 @@ def work() -> int:
     # In a file or a pipe, the output of print() would be late, and lost if the process is killed.
     if isinstance(sys.__stdout__, io.TextIOWrapper) and not sys.__stdout__.closed:
         sys.__stdout__.reconfigure(line_buffering=True)
+        if sys.__stdout__.errors in ("strict", "surrogateescape"):  # These can fail a print().
+            sys.__stdout__.reconfigure(errors="backslashreplace")
     # Subprocesses of handlers must not inherit the variable or the pipes.
     command_fd, report_to, scoreboard_fd = map(int, os.environ.pop(WORKER_ENV_VAR).split())
     os.set_inheritable(command_fd, False)
@@ -151,41 +154,44 @@ def detach_stdin() -> int:
 
 
 def ignore_output_errors() -> None:
-    """Make a failure to write text to standard output or error lose only that text.
+    """Make a failure to write to standard output or error lose only that output.
 
     Otherwise, `print()` would fail a call on a full disk or a broken pipe, and the retries would
     repeat the call's work. Log handlers and libraries refer to the streams, so they are changed in
-    place.
+    place. Their buffers are wrapped because those receive whole lines: a wrapper around the text
+    stream would let other threads write between the arguments of one `print()`.
     """
     for stream in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__):
-        if isinstance(stream, io.TextIOWrapper) and "write" not in vars(stream):
-            _wrap_stream(stream)
+        with contextlib.suppress(ValueError):  # The stream is detached.
+            buffer = stream.buffer if isinstance(stream, io.TextIOWrapper) else None
+            if isinstance(buffer, io.IOBase) and "write" not in vars(buffer):
+                _wrap_buffer(buffer)
 
 
-def _wrap_stream(stream: io.TextIOWrapper) -> None:
-    strict_write, strict_flush = stream.write, stream.flush
+def _wrap_buffer(buffer: io.IOBase) -> None:
+    strict_write, strict_flush = buffer.write, buffer.flush
 
-    def write_escaped(text: str) -> None:
+    def write(data: bytes, /) -> Any:
         try:
-            strict_write(text)
-        except UnicodeEncodeError:  # Escape the characters, as standard error does.
-            strict_write(text.encode(stream.encoding, "backslashreplace").decode(stream.encoding))
+            return strict_write(data)
+        except OSError as error:
+            if _is_from_python_code(error):
+                raise
+            return len(data)
 
-    def write(text: str, /) -> int:
-        _try_output(write_escaped, text)
-        return len(text)
+    def flush() -> None:
+        try:
+            strict_flush()
+        except OSError as error:
+            if _is_from_python_code(error):
+                raise
 
-    vars(stream).update(write=write, flush=lambda: _try_output(strict_flush))
+    vars(buffer).update(write=write, flush=flush)
 
 
-def _try_output(function: Callable[..., None], *args: str) -> None:
-    try:
-        function(*args)
-    except ValueError:  # The stream is closed.
-        pass
-    except OSError as error:
-        if error.errno is None:  # It is from a signal handler, as a task's own TimeoutError is.
-            raise
+def _is_from_python_code(error: OSError) -> bool:
+    """Tell a system call's error from one such as the TimeoutError of a task's signal handler."""
+    return bool(error.__traceback__ and error.__traceback__.tb_next)
 
 
 def _register_fork_hook() -> None:

@@ -7,6 +7,7 @@ import logging
 import sys
 import traceback
 from collections.abc import Iterable, Sequence
+from pathlib import Path
 from traceback import FrameSummary
 from types import FrameType
 
@@ -26,6 +27,7 @@ log = logging.getLogger("groupqueue.worker")
 
 # Enough to reach the handler from deep inside an HTTP client or the ORM.
 MAX_FRAMES = 100
+_CHILD_SCRIPT = str(Path(__file__).with_name("child.py"))
 _ERROR_PREFIX = f"{HandlerTimeout.__name__}: "
 
 
@@ -39,8 +41,9 @@ def describe(entries: Sequence[Entry], frames: Sequence[FrameSummary]) -> Handle
         text += f" and {len(entries) - 1} more"
     timeout_seconds = round(first.deadline - first.started_at, 3)
     text += f" timed out after {timeout_seconds:g} s"
-    if frames:
-        innermost = frames[-1]
+    # If print() is blocked, name its caller instead of the wrapper around standard output.
+    if callers := [frame for frame in frames if frame.filename != _CHILD_SCRIPT]:
+        innermost = callers[-1]
         text += f", at {innermost.filename}:{innermost.lineno} in {innermost.name}"
     error = HandlerTimeout(text)
     stack = "".join(traceback.format_list(frames[-MAX_FRAMES:])).removesuffix("\n")

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import io
 import os
+import re
 import shlex
 import signal
 import sys
+import threading
 import tracemalloc
 from collections.abc import Iterator
 from pathlib import Path
@@ -45,6 +48,15 @@ async def ship(number):
     print("shipped", number, flush=True)
     record(f"ship-{number}")
 
+@task
+def greet():
+    print("é ✓ \\ud83d")
+
+@task(timeout=0.5)
+def flood():
+    while True:
+        print("x" * 1000)
+
 @task(group="export", max_attempts=1)
 def export():
     read_fd, write_fd = os.pipe()
@@ -78,8 +90,8 @@ def fifo(tmp_path: Path) -> Path:
     return tmp_path / "log"
 
 
-def start(shop: Site, buffering: str, redirection: str, *options: str) -> Worker:
-    script = f'exec env {buffering} "$@" {redirection}'
+def start(shop: Site, variables: str, redirection: str, *options: str) -> Worker:
+    script = f'exec env {variables} "$@" {redirection}'
     return shop.start(*options, launcher=("sh", "-c", script, "sh"))
 
 
@@ -171,6 +183,36 @@ def test_output_resumes_even_if_the_worker_started_without_it(
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(
+    ("encoding", "expected"),
+    [
+        ("ascii", r"\xe9 \u2713 \ud83d"),
+        ("utf-8:surrogateescape", r"é ✓ \ud83d"),
+        ("ascii:replace", "? ? ?"),
+    ],
+)
+def test_characters_that_cannot_be_encoded_do_not_fail_a_task(
+    shop: Site, encoding: str, expected: str
+) -> None:
+    shop.call("greet.enqueue()")
+
+    worker = start(shop, f"PYTHONIOENCODING={encoding}", "", "--burst")
+
+    assert worker.wait() == 0
+    assert worker.printed.count(f"{expected}\n") == 1
+
+
+@pytest.mark.long
+def test_timeout_in_a_blocked_print_names_the_task(shop: Site, fifo: Path) -> None:
+    shop.call("flood.enqueue()")
+    with open_reader(fifo):
+        worker = start(shop, "", f">{shlex.quote(str(fifo))}")
+        log = worker.wait_for_logged("timed out after")
+
+    assert re.search(r"timed out after .*shop/tasks.py:\d+ in flood", log)
+
+
+@pytest.mark.long
 def test_broken_pipe_of_the_task_itself_still_fails_it(shop: Site) -> None:
     shop.call("export.enqueue()")
 
@@ -208,41 +250,54 @@ def test_lost_output_does_not_accumulate(fifo: Path) -> None:
     assert retained < 2_000_000
 
 
-@pytest.mark.parametrize(
-    ("encoding", "expected"),
-    [("cp1252", b"\xe9 \\u2713 \\ud83d"), ("utf-8", "é ✓ \\ud83d".encode())],
-)
-def test_characters_that_cannot_be_encoded_are_escaped(encoding: str, expected: bytes) -> None:
-    stream = io.TextIOWrapper(io.BytesIO(), encoding, write_through=True)
+def test_other_threads_cannot_write_inside_a_line(tmp_path: Path) -> None:
+    log = tmp_path / "log"
+    stream = log.open("w", buffering=1, encoding="utf-8")
     protect(stream)
 
-    assert stream.write("é ✓ \ud83d") == 5
-    assert stream.buffer.getvalue() == expected
+    def interrupt(_frame: object, event: str, _argument: object) -> None:
+        if event == "call":  # Another thread can run whenever Python code does.
+            stream.write("other\n")
+
+    sys.setprofile(interrupt)
+    try:
+        print("charging", 250, "cents", file=stream)
+    finally:
+        sys.setprofile(None)
+        stream.close()
+
+    assert "charging 250 cents" in log.read_text().splitlines()
 
 
-def test_closed_stream_loses_its_text() -> None:
+@pytest.mark.parametrize("buffering", [0, -1])
+def test_error_of_a_signal_handler_is_not_ignored(buffering: int) -> None:
+    def time_out(*_: object) -> None:
+        raise TimeoutError(errno.ETIMEDOUT, "The task's alarm has gone off.")
+
+    def interrupt() -> None:
+        os.read(read_fd, 1)  # The write has begun, and is too long for the pipe.
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+
+    read_fd, write_fd = os.pipe()
+    stream = io.TextIOWrapper(os.fdopen(write_fd, "wb", buffering), "utf-8", write_through=True)
+    protect(stream)
+    previous = signal.signal(signal.SIGUSR1, time_out)
+    thread = threading.Thread(target=interrupt)
+    thread.start()
+    try:
+        with pytest.raises(TimeoutError):
+            stream.write("x" * 10_000_000)
+    finally:
+        thread.join()
+        signal.signal(signal.SIGUSR1, previous)
+        os.close(read_fd)
+        stream.close()
+
+
+def test_detached_stream_is_skipped() -> None:
     stream = io.TextIOWrapper(io.BytesIO(), "utf-8")
-    protect(stream)
-    stream.close()
+    buffer = stream.detach()
 
-    assert stream.write("lost") == 4
-
-
-def test_bytes_are_still_rejected() -> None:
-    stream = io.TextIOWrapper(io.BytesIO(), "utf-8")
     protect(stream)
 
-    with pytest.raises(TypeError):  # This is how click recognizes a text stream.
-        stream.write(b"")
-
-
-def test_timeout_from_a_signal_handler_is_not_lost() -> None:
-    class Interrupted(io.BytesIO):
-        def write(self, _data: object) -> int:
-            raise TimeoutError("The task's alarm has gone off.")
-
-    stream = io.TextIOWrapper(Interrupted(), "utf-8", write_through=True)
-    protect(stream)
-
-    with pytest.raises(TimeoutError):
-        stream.write("text")
+    assert not vars(buffer)
