@@ -112,8 +112,6 @@ def work() -> int:
     # In a file or a pipe, the output of print() would be late, and lost if the process is killed.
     if isinstance(sys.__stdout__, io.TextIOWrapper) and not sys.__stdout__.closed:
         sys.__stdout__.reconfigure(line_buffering=True)
-        if sys.__stdout__.errors in ("strict", "surrogateescape"):  # These can fail a print().
-            sys.__stdout__.reconfigure(errors="backslashreplace")
     # Subprocesses of handlers must not inherit the variable or the pipes.
     command_fd, report_to, scoreboard_fd = map(int, os.environ.pop(WORKER_ENV_VAR).split())
     os.set_inheritable(command_fd, False)
@@ -162,10 +160,14 @@ def ignore_output_errors() -> None:
     stream would let other threads write between the arguments of one `print()`.
     """
     for stream in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__):
-        with contextlib.suppress(ValueError):  # The stream is detached.
-            buffer = stream.buffer if isinstance(stream, io.TextIOWrapper) else None
+        if not isinstance(stream, io.TextIOWrapper):
+            continue
+        with contextlib.suppress(OSError, ValueError):  # The stream may be closed or detached.
+            buffer: object = stream.buffer
             if isinstance(buffer, io.IOBase) and "write" not in vars(buffer):
                 _wrap_buffer(buffer)
+            if stream.errors in ("strict", "surrogateescape"):  # These reject some characters.
+                stream.reconfigure(errors="backslashreplace")
 
 
 def _wrap_buffer(buffer: io.IOBase) -> None:
@@ -190,8 +192,9 @@ def _wrap_buffer(buffer: io.IOBase) -> None:
 
 
 def _is_from_python_code(error: OSError) -> bool:
-    """Tell a system call's error from one such as the TimeoutError of a task's signal handler."""
-    return bool(error.__traceback__ and error.__traceback__.tb_next)
+    """Return whether an error isn't the write's own, such as a task's TimeoutError."""
+    is_from_signal_handler = bool(error.__traceback__ and error.__traceback__.tb_next)
+    return is_from_signal_handler or error.errno is None  # Another thread can inject one too.
 
 
 def _register_fork_hook() -> None:

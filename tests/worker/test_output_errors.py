@@ -294,6 +294,25 @@ def test_error_of_a_signal_handler_is_not_ignored(buffering: int) -> None:
         stream.close()
 
 
+def test_error_without_an_errno_is_not_ignored(tmp_path: Path) -> None:
+    # Like an error that another thread injects, this one has no errno and no frame of its own.
+    (tmp_path / "log").touch()
+    with (tmp_path / "log").open() as stream:
+        protect(stream)
+
+        with pytest.raises(io.UnsupportedOperation):
+            stream.buffer.write(b"text")
+
+
+def test_stream_that_the_project_has_created_escapes_characters() -> None:
+    stream = io.TextIOWrapper(io.BytesIO(), "utf-8", write_through=True)
+    protect(stream)
+
+    stream.write("\ud83d")
+
+    assert stream.buffer.getvalue() == rb"\ud83d"
+
+
 def test_detached_stream_is_skipped() -> None:
     stream = io.TextIOWrapper(io.BytesIO(), "utf-8")
     buffer = stream.detach()
